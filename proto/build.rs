@@ -50,6 +50,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     std::fs::write(Path::new(&out).join("descriptors.binpb"), descriptors.encode_to_vec())?;
     let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
     std::fs::write(Path::new(&out).join("derived.rs"), derived_table(&pool))?;
+    std::fs::write(Path::new(&out).join("new_fields.rs"), new_fields_table(&pool)?)?;
     for message in descriptors.file.iter_mut().flat_map(|file| &mut file.message_type) {
         message.field.retain(|field| field.number().unsigned_abs() < DERIVED_OFFSET);
     }
@@ -144,4 +145,41 @@ fn derived_fields(message: &MessageDescriptor) -> Option<String> {
         list.extend(derivation.map(|derivation| format!("({}, {derivation}),", field.number())));
     }
     (!list.is_empty()).then(|| format!("DerivedFields(&[{list}])"))
+}
+
+/// The numbers of the fields that need the newest feature level.
+const NEW_NUMBERS: std::ops::Range<u32> = 800..900;
+
+/// Returns the tables of `NewFields`. A streamed request is never read whole, so it cannot have such fields.
+fn new_fields_table(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
+    let table = |name: &str| -> Result<String, Box<dyn Error>> {
+        let message = pool.get_message_by_name(name).ok_or_else(|| format!("no message is named {name}"))?;
+        Ok(new_fields(&message).unwrap_or_else(|| "NewFields(&[])".to_owned()))
+    };
+    let mut calls = String::new();
+    for service in pool.services() {
+        for call in service.methods().filter(|call| !call.is_client_streaming()) {
+            if let Some(fields) = new_fields(&call.input()) {
+                calls += &format!("(\"/{}/{}\", {fields}),\n", service.full_name(), call.name());
+            }
+        }
+    }
+    Ok(format!(
+        "const OF_CALLS: &[(&str, NewFields)] = &[{calls}]; const OF_CHANGE: NewFields = {}; const OF_SERVICE: NewFields = {};",
+        table("skep.v1.Change")?,
+        table("skep.v1.ServiceSpec")?
+    ))
+}
+
+fn new_fields(message: &MessageDescriptor) -> Option<String> {
+    let mut list = String::new();
+    for field in message.fields() {
+        let entry = match field.kind() {
+            _ if NEW_NUMBERS.contains(&field.number()) => Some(format!("NewField::Named({:?})", field.name())),
+            Kind::Message(inner) if inner != *message => new_fields(&inner).map(|it| format!("NewField::Inside({it})")),
+            _ => None,
+        };
+        list.extend(entry.map(|entry| format!("({}, {entry}),", field.number())));
+    }
+    (!list.is_empty()).then(|| format!("NewFields(&[{list}])"))
 }

@@ -92,9 +92,6 @@ pub enum CallerError {
         /// The calling node.
         node: NodeId,
     },
-    /// The leader may be too old to limit a call to the rights of a token or of a task.
-    #[error("accept the call: tokens and API sockets need feature level 4; upgrade all managers")]
-    NoLimits,
     /// This manager has no cluster state yet.
     #[error("accept the call: this manager has no cluster state yet; try again in a moment")]
     NoState,

@@ -39,7 +39,6 @@ impl From<CallerError> for Status {
     fn from(error: CallerError) -> Self {
         let code = match error {
             CallerError::Anonymous => Code::Unauthenticated,
-            CallerError::NoLimits => Code::FailedPrecondition,
             CallerError::NoState => Code::Unavailable,
             CallerError::NotANode
             | CallerError::OtherCluster { .. }
@@ -203,7 +202,7 @@ impl From<ClusterImageError> for Status {
         let code = match &error {
             E::Name(_) | E::Id(_) | E::Parts { .. } => Code::InvalidArgument,
             E::NotFound { .. } => Code::NotFound,
-            E::InUse { .. } | E::Level | E::Copies { .. } | E::Node { .. } | E::Claim => Code::FailedPrecondition,
+            E::InUse { .. } | E::Copies { .. } | E::Node { .. } | E::Claim => Code::FailedPrecondition,
             E::Busy => Code::ResourceExhausted,
             E::Write(error) => propose_code(error),
         };
@@ -319,8 +318,7 @@ impl From<OneOffError> for Status {
             OneOffError::NoService(_) | OneOffError::Removed(_) => Code::NotFound,
             OneOffError::NoCommand => Code::InvalidArgument,
             OneOffError::NoPlace { .. } => Code::OutOfRange,
-            OneOffError::OldManagers
-            | OneOffError::NoNode(_)
+            OneOffError::NoNode(_)
             | OneOffError::Unconfined(_)
             | OneOffError::NoData { .. }
             | OneOffError::SecondServer(_)
@@ -346,7 +344,9 @@ impl From<LogError> for Status {
 impl From<ForwardError> for Status {
     fn from(error: ForwardError) -> Self {
         let code = match &error {
+            ForwardError::NewField { .. } => Code::FailedPrecondition,
             ForwardError::NoLeader(_)
+            | ForwardError::OldLevel
             | ForwardError::Unreachable { .. }
             | ForwardError::StaleLeader { .. }
             | ForwardError::OutcomeUnknown { .. }

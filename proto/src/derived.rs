@@ -65,7 +65,7 @@ pub fn field_content<'a>(message: &'a [u8], path: &[u32]) -> Option<&'a [u8]> {
 }
 
 /// Returns the number and the content of the first field, and the bytes after it.
-fn split_field(mut message: &[u8]) -> Option<(u32, &[u8], &[u8])> {
+pub(crate) fn split_field(mut message: &[u8]) -> Option<(u32, &[u8], &[u8])> {
     // Creating a decode error is slow, so do not find the end of the message with one.
     message.first()?;
     let (number, wire_type) = decode_key(&mut message).ok()?;

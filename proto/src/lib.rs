@@ -27,6 +27,7 @@ pub mod derived;
 pub mod disk;
 pub mod merge;
 pub mod model;
+pub mod new_fields;
 mod omitted;
 pub mod pb;
 pub mod proof;

@@ -139,11 +139,14 @@ fn upgrade(swarm: &mut Swarm, load: &Load, old: &OldVersion) {
         assert_eq!(feature_level(&swarm.machines[0]), old.level, "a manager still runs the old version");
         stopped_leaders += u64::from(replace_manager(swarm, load, index, is_old.then_some(old)));
     }
-    wait_for_value("the feature level", NEWEST.0, || feature_level(&swarm.machines[1]));
-    for worker in &mut swarm.machines[3..] {
-        replace(worker, None);
+    for index in 3..5 {
+        if last_release().is_some() {
+            assert_eq!(feature_level(&swarm.machines[0]), old.level, "a worker still runs the old version");
+        }
+        replace(&mut swarm.machines[index], None);
         load.wait_for_write("a write after a worker has returned");
     }
+    wait_for_value("the feature level", NEWEST.0, || feature_level(&swarm.machines[1]));
     swarm.wait_until("all nodes to be ready", |lines| lines.iter().filter(|line| line.contains(" Ready")).count() == 5);
     let elections = term(swarm) - first_term;
     let counts = format!("{stopped_leaders} stops of a leader caused {elections} elections");

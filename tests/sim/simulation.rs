@@ -144,7 +144,7 @@ impl Simulation {
         let task_history_limit = i32::try_from(self.ctx.rng.below(5)).unwrap_or(1);
         let cluster = new_cluster(task_history_limit, config.version);
         let mut changes = vec![Change::PutCluster(Box::new(cluster))];
-        let networks = crate::user::create_networks().filter(|it| it.missing_level(config.version).is_none()).collect();
+        let networks = crate::user::create_networks().collect();
         changes.extend(nodes.iter().enumerate().map(|(index, node)| {
             let mut node = new_node(*node);
             if index < self.managers.len() {

@@ -79,8 +79,7 @@ impl User {
     /// Creates a random request based on the current state.
     pub(crate) fn next_request(&mut self, rng: &mut SimRng, state: &State, now: Micros) -> (u64, SimRequest) {
         self.count += 1;
-        let has_workloads = state.feature_level() >= skep_manager::feature::WORKLOADS;
-        let workload = if has_workloads { self.workload } else { Workload::Plain };
+        let workload = self.workload;
         let special = workload.request(rng, state, self.count);
         let mut request = special.unwrap_or_else(|| random_request(rng, state, self.count));
         if let SimRequest::Create(_, spec) = &mut request {
@@ -151,14 +150,13 @@ fn random_request(rng: &mut SimRng, state: &State, number: u64) -> SimRequest {
     let services: Vec<ServiceId> = requests::services(state).map(|service| service.id).collect();
     let nodes: Vec<NodeId> = state.nodes().map(|node| node.id).collect();
     let (service, node) = (rng.pick(&services), rng.pick(&nodes));
-    let has_rollbacks = state.feature_level() >= skep_manager::feature::WORKLOADS;
     if let Some(request) = random_update_action(rng, state) {
         return request;
     }
     let draw = rng.below(100);
     let request = match (draw, service, node) {
         (0..15, Some(service), _) => Some(SimRequest::Scale(service, u32::try_from(rng.below(9)).unwrap_or(1))),
-        (15..38, Some(service), _) => Some(SimRequest::Edit(service, random_edit(rng, has_rollbacks))),
+        (15..38, Some(service), _) => Some(SimRequest::Edit(service, random_edit(rng))),
         (38..45, Some(service), _) => Some(SimRequest::Remove(service)),
         (45..61, _, Some(node)) => {
             use Availability::{Active, Drain, Pause};
@@ -184,9 +182,7 @@ fn random_request(rng: &mut SimRng, state: &State, number: u64) -> SimRequest {
 pub(crate) fn random_creation(rng: &mut SimRng, state: &State, number: u64) -> SimRequest {
     let id = ServiceId::new(rng.bits());
     let mut spec = random_spec(rng, number);
-    if state.feature_level() >= skep_manager::feature::WORKLOADS {
-        add_reactions(rng, &mut spec);
-    }
+    add_reactions(rng, &mut spec);
     SimRequest::Create(id, Box::new(with_networks(spec, id, state)))
 }
 
@@ -258,13 +254,13 @@ fn random_role(state: &State, node: NodeId) -> NodeRole {
     if is_manager(state, node) || managers >= MANAGERS_MAX { NodeRole::Worker } else { NodeRole::Manager }
 }
 
-fn random_edit(rng: &mut SimRng, has_rollbacks: bool) -> SpecEdit {
+fn random_edit(rng: &mut SimRng) -> SpecEdit {
     match rng.below(10) {
         0..3 => SpecEdit::Image(random_image(rng)),
         3 => SpecEdit::ForceUpdate,
         4 => SpecEdit::Env(rng.below(3)),
         5 => SpecEdit::Zone(rng.pick(&[None, Some("a"), Some("b")]).flatten()),
-        6 if has_rollbacks => SpecEdit::Rollout(random_update_config(rng, true)),
+        6 => SpecEdit::Rollout(random_update_config(rng, true)),
         6 => SpecEdit::Rollout(random_rollout(rng)),
         7 => SpecEdit::Memory(rng.below(4) << 30),
         8 => SpecEdit::HostPort(rng.pick(&[0, 8_080, 8_081]).unwrap_or(0)),

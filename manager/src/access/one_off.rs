@@ -9,7 +9,6 @@ use skep_proto::model::{
 };
 use skep_proto::pb;
 
-use crate::feature;
 use crate::store::{DataView, OneOff, State};
 
 /// These programs do not notice a server in another container, and would damage its files.
@@ -22,8 +21,6 @@ pub(crate) enum OneOffError {
     NoService(String),
     #[error("run the command: it is empty; name a program")]
     NoCommand,
-    #[error("run the command: the swarm has managers with an older version of skep; upgrade them")]
-    OldManagers,
     #[error("run the command: {place:?} is neither a node nor a slot of the service; see `skep service ps {service}`")]
     NoPlace { service: String, place: String },
     #[error("run the command: no node for it is active and satisfies the placement rules of {0}; see `skep node ls`")]
@@ -51,9 +48,6 @@ pub(super) fn place(
     now: Moment,
 ) -> Result<(Slot, NodeId), OneOffError> {
     let name = service.spec.name.to_string();
-    if state.feature_level() < feature::ONE_OFFS {
-        return Err(OneOffError::OldManagers);
-    }
     check_command(state, service, request)?;
     let mut places = named_places(state, service, &request.place);
     if places.is_empty() {

@@ -7,7 +7,6 @@ use skep_proto::model::{ServiceId, ServiceSpec, SpecOutcome};
 use skep_proto::pb::{self, StackState};
 use skep_proto::verdict::{Verdict, routes};
 
-use crate::feature;
 use crate::store::{Change, Release, ReleaseFact, State};
 
 /// Returns the verdict on the current version of a service, as far as it can differ from that of its update.
@@ -33,7 +32,7 @@ pub(super) fn service_change(state: &State, (id, spec_version): (ServiceId, u64)
     let is_scaled = |old: &ServiceSpec| ServiceSpec { mode: service.spec.mode, ..old.clone() } == service.spec;
     let is_judged = service.current_record().outcome == SpecOutcome::Completed
         && !service.previous_spec.as_deref().is_some_and(is_scaled);
-    (is_judged && state.feature_level() >= feature::RELEASE_RECORDS).then(|| release.store_failure(failure))
+    is_judged.then(|| release.store_failure(failure))
 }
 
 /// Does the same as [`service_change`] for the newest revision of a stack.

@@ -21,7 +21,6 @@ use super::retention::{self, KeepPlan};
 use super::{automatic, host_paths};
 use crate::data::explain::bound_data;
 use crate::data::mark_on;
-use crate::feature;
 use crate::policy::fallback_spec;
 use crate::store::{Change, DataClaim, DataView, State};
 
@@ -147,7 +146,7 @@ fn read_copies<'a>(state: &'a State, service: &'a Service) -> Vec<CoveredCopy<'a
 /// Returns the written volumes that get no snapshots. Their records tell this after the services are gone.
 fn excluded<'a>(state: &'a State, covered: &BTreeMap<DataId, CoveredCopy<'_>>) -> BTreeMap<DataId, CoveredCopy<'a>> {
     let mut all = BTreeMap::new();
-    if state.feature_level() >= feature::UNDO && state.backup_targets().next().is_some() {
+    if state.backup_targets().next().is_some() {
         for copy in written_copies(state).filter(|it| !covered.contains_key(&it.id) && !is_path(&it.claim.source)) {
             let policy = BackupPolicy { mode: CaptureMode::Off, ..BackupPolicy::default() };
             CoveredCopy { policy, ..copy }.add_to(&mut all);

@@ -10,7 +10,6 @@ use skep_proto::pb::{self, BackupJobKind, BackupJobPhase};
 
 use super::jobs;
 use crate::data::mark_on;
-use crate::feature;
 use crate::store::{Change, State};
 
 /// Returns a job as its node gets it.
@@ -18,7 +17,7 @@ pub(super) fn for_node(state: &State, job: &pb::BackupJob) -> pb::BackupJob {
     let mut sent = job.clone();
     for volume in &mut sent.volumes {
         volume.accepts_loss = job.kind() == BackupJobKind::Restore && !replaces_files(state, job.node_id(), volume);
-        let record = state.volume_backup(&volume.backup).filter(|_| state.feature_level() >= feature::DAMAGE_RECORDS);
+        let record = state.volume_backup(&volume.backup);
         for place in &mut volume.repositories {
             place.status = record.and_then(|it| it.status(place.target_name())).cloned();
         }
@@ -87,9 +86,6 @@ fn restore_loss(job: &pb::BackupJob, volume: &pb::BackupJobVolume) -> Option<Str
 
 fn edit(state: &State, changes: &mut Vec<Change>, backup: &str, update: impl Fn(&mut pb::VolumeBackup)) {
     let Some(stored) = state.volume_backup(backup) else { return };
-    if state.feature_level() < feature::DAMAGE_RECORDS {
-        return;
-    }
     // A transaction can change a record only once.
     for record in records(changes) {
         if let Record::Volume(record) = record

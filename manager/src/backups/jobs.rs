@@ -245,7 +245,7 @@ fn short(text: &str) -> String {
 pub(super) fn after_report(state: &State, node: NodeId, report: &pb::BackupJobReport, now: Moment) -> Vec<Change> {
     let job = state.backup_jobs_on(node).find(|job| job.id == report.id && job.phase == report.phase);
     let Some(mut job) = job.cloned() else { return Vec::new() };
-    let Some(result) = &report.result else { return rebind::with_obstacle(state, job, short(&report.obstacle)) };
+    let Some(result) = &report.result else { return rebind::with_obstacle(job, short(&report.obstacle)) };
     job.obstacle.clear();
     let phase = job.phase();
     for (volume, done) in job.volumes.iter_mut().zip(&result.volumes) {

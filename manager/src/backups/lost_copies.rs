@@ -14,7 +14,6 @@ use skep_proto::pb::backup_record::Record;
 use super::coverage::late_record;
 use super::jobs::put;
 use super::safety::{self, data_on};
-use crate::feature;
 use crate::store::{Change, DataClaim, State};
 
 /// Delay after each failed snapshot, times the number of failures.
@@ -29,7 +28,7 @@ pub(super) fn loss(state: &State, old: &DataClaim, saved_at: u64, decided: Momen
     let is_lost = !old.is_shared && is_data && old.is_filled() && !has_stayed;
     let lost_at = state.node(old.node).map_or(old.lost_at, |node| node.status.since).0;
     let copy = pb::LostCopy { saved_at, lost_at, service: old.service.clone() };
-    (is_lost && state.feature_level() >= feature::LOST_COPIES).then_some((old.mark.id?, copy))
+    is_lost.then_some((old.mark.id?, copy))
 }
 
 /// Returns a new record for a lost copy.

@@ -6,7 +6,6 @@ use skep_proto::model::NodeId;
 use skep_proto::pb;
 use skep_proto::pb::backup_record::Record;
 
-use crate::feature;
 use crate::store::{Change, State};
 
 /// Returns whether a volume with this source holds the files of a target.
@@ -35,10 +34,9 @@ pub(super) fn skip_held_targets(state: &State, record: &mut pb::VolumeBackup) {
     }
 }
 
-/// Returns the volumes and the places that a report marks. At a lower level, they count as failures.
-fn marked<'a>(state: &State, report: &'a pb::BackupJobReport) -> Vec<(&'a str, &'a pb::JobRepository)> {
-    let volumes =
-        report.result.iter().filter(|_| state.feature_level() >= feature::TARGET_SETTINGS).flat_map(|it| &it.volumes);
+/// Returns the volumes and the places that a report marks.
+fn marked(report: &pb::BackupJobReport) -> Vec<(&str, &pb::JobRepository)> {
+    let volumes = report.result.iter().flat_map(|it| &it.volumes);
     let places =
         volumes.flat_map(|volume| volume.repositories.iter().map(move |place| (volume.backup.as_str(), place)));
     places.filter(|(_, place)| place.holds_target).collect()
@@ -46,7 +44,7 @@ fn marked<'a>(state: &State, report: &'a pb::BackupJobReport) -> Vec<(&'a str, &
 
 /// Returns the changes that store the findings of a report, and take their places out of its job.
 pub(super) fn findings(state: &State, node: NodeId, report: &pb::BackupJobReport) -> Vec<Change> {
-    let marked = marked(state, report);
+    let marked = marked(report);
     let job = state.backup_jobs_on(node).find(|it| it.id == report.id && it.kind() == pb::BackupJobKind::Snapshot);
     let Some(mut job) = job.filter(|_| !marked.is_empty()).cloned() else { return Vec::new() };
     let mut changes = Vec::new();
@@ -79,9 +77,9 @@ pub(super) fn findings(state: &State, node: NodeId, report: &pb::BackupJobReport
 }
 
 /// Returns a report without the places that [`findings`] has taken out. A job that has stored nothing fails.
-pub(super) fn remainder(state: &State, report: &pb::BackupJobReport) -> pb::BackupJobReport {
+pub(super) fn remainder(report: &pb::BackupJobReport) -> pb::BackupJobReport {
     let mut rest = report.clone();
-    if let Some((job, (_, first))) = rest.result.as_mut().zip(marked(state, report).first()) {
+    if let Some((job, (_, first))) = rest.result.as_mut().zip(marked(report).first()) {
         job.volumes.iter_mut().for_each(|volume| volume.repositories.retain(|place| !place.holds_target));
         if job.volumes.iter().all(|volume| volume.repositories.is_empty()) {
             job.error = format!("target {}: {}", first.target_name(), first.error);
@@ -111,7 +109,7 @@ mod tests {
         let report =
             pb::BackupJobReport { id: job.id.clone(), phase: job.phase, result: Some(job), ..Default::default() };
         world.apply(findings(&world.state, node, &report));
-        world.apply(jobs::after_report(&world.state, node, &remainder(&world.state, &report), world.now));
+        world.apply(jobs::after_report(&world.state, node, &remainder(&report), world.now));
         world
     }
 

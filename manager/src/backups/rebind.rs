@@ -14,7 +14,6 @@ use super::coverage::policy_at;
 use super::jobs::{ended, epoch, put};
 use super::{lost_copies, safety};
 use crate::data::mark_on;
-use crate::feature;
 use crate::requests::{Handover, check_room};
 use crate::store::{Change, DataClaim, State};
 
@@ -92,13 +91,9 @@ pub(super) fn advance(state: &State, job: &pb::BackupJob, now: Moment) -> Vec<Ch
 }
 
 /// Returns the changes that store why the node cannot finish an installation, if that is news.
-pub(super) fn with_obstacle(state: &State, job: pb::BackupJob, obstacle: String) -> Vec<Change> {
+pub(super) fn with_obstacle(job: pb::BackupJob, obstacle: String) -> Vec<Change> {
     let is_news = job.phase() == Phase::Installing && job.obstacle != obstacle;
-    if is_news && state.feature_level() >= feature::HANDOVERS {
-        put(pb::BackupJob { obstacle, ..job })
-    } else {
-        Vec::new()
-    }
+    if is_news { put(pb::BackupJob { obstacle, ..job }) } else { Vec::new() }
 }
 
 /// Checks that the tasks which run on other nodes, and follow the restored data, fit on its node.

@@ -18,7 +18,6 @@ use super::rebind::{
 use super::restored::{time_notice, utc_time};
 use super::{SnapshotError, host_paths, sources};
 use crate::data::mark_on;
-use crate::feature;
 use crate::requests::{FreeDisks, Handover, check_slots, lookup};
 use crate::store::{DataClaim, State};
 
@@ -138,9 +137,6 @@ impl RestoreDraft<'_> {
         let Some((node, id)) = copy.filter(|_| self.request.replaces) else { return Ok(None) };
         if *name == record.source {
             return Err(format!("the snapshot is of volume {name} itself; leave out --as and --replace"));
-        }
-        if state.feature_level() < feature::LOST_COPIES {
-            return Err("--replace needs version 0.4 on all managers; upgrade them first".to_owned());
         }
         let owner = claim.filter(|it| !it.is_external && !it.stack.is_empty()).map(|it| it.stack.clone());
         let label = owner.map_or_else(unowned, |stack| (NAMESPACE_LABEL.to_owned(), stack));

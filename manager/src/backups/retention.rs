@@ -16,7 +16,6 @@ use skep_proto::pb;
 
 use super::coverage::CoveredCopy;
 use super::safety::{is_off, present_on};
-use crate::feature;
 use crate::store::{DataView, State};
 
 /// The `keep` in the label of each service that has one, by the name of the service.
@@ -58,9 +57,6 @@ fn keep_of(state: &State, copy: &CoveredCopy<'_>, record: &pb::VolumeBackup) -> 
 
 /// Writes the settings that must outlast the labels into the record of a copy.
 pub(super) fn store(state: &State, copy: &CoveredCopy<'_>, record: &mut pb::VolumeBackup) {
-    if state.feature_level() < feature::UNDO {
-        return;
-    }
     let (keep, written) = keep_of(state, copy, record);
     record.written_keeps = written;
     record.settings = match &copy.policy {

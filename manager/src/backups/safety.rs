@@ -22,7 +22,6 @@ use super::jobs::{new_job, put};
 use super::retention::with_keep;
 use super::schedule::destination;
 use crate::data::mark_on;
-use crate::feature;
 use crate::policy::SNAPSHOT_WAIT_MAX;
 use crate::store::{Change, DataView, State};
 
@@ -283,9 +282,6 @@ pub(super) fn before_restore(
     if ordered.iter().any(|it| !it.has_ended()) {
         return ControlFlow::Break(Vec::new());
     }
-    if state.feature_level() < feature::UNDO {
-        return ControlFlow::Continue(Vec::new());
-    }
     let uses = |job: &pb::BackupJob, name: &str| job.volumes.iter().any(|it| it.backup == name);
     let notices = || {
         let mut skipped: Vec<_> = replaced(state, restore).into_values().flatten().collect();
@@ -351,7 +347,10 @@ pub(super) fn before_removal(
     now: Moment,
     mut seed: Seed,
 ) -> Option<(String, Vec<Change>)> {
-    let node = state.node(node).filter(|_| state.feature_level() >= feature::UNDO && !found.is_old)?;
+    if found.is_old {
+        return None;
+    }
+    let node = state.node(node)?;
     let anonymous = ImageVolumeSource::from_labels(&found.labels).map(|it| it.to_string());
     let record = record_for_removal(state, node, anonymous.as_ref().unwrap_or(&found.name))?;
     let mut open = state.backup_jobs().filter(|it| it.cause() == Cause::Removal && !it.has_ended());

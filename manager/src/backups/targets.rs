@@ -8,8 +8,7 @@ use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupTargetMode};
 
 use super::{SnapshotError, automatic};
-use crate::feature;
-use crate::store::{Change, ProposeError, Refusal, State};
+use crate::store::{Change, State};
 
 /// The checks must read all data of a target within this many days.
 const CHECK_DAYS_MAX: u32 = 3_650;
@@ -29,10 +28,6 @@ pub(super) fn requested(
     let pb::AddBackupTargetRequest { name, location, secrets, keeps_key, check_days, .. } = request;
     let invalid = |reason: &str| Err(SnapshotError::Invalid(format!("add backup target {name}: {reason}")));
     let mut secrets = secrets.unwrap_or_default();
-    let needed = if check_days.is_some() { feature::TARGET_SETTINGS } else { feature::BACKUPS };
-    if state.feature_level() < needed {
-        return Err(ProposeError::Refused(Refusal::Level { needed, level: state.feature_level() }).into());
-    }
     if check_days.is_some_and(|days| days > CHECK_DAYS_MAX) {
         return invalid(&format!("the checks must read all data within {CHECK_DAYS_MAX} days"));
     }

@@ -1,17 +1,15 @@
 //! Binds a slot that owns data to a node.
 //!
-//! A claim decides if there is one (`tie.rs`). Otherwise the slot is bound to the node on which it has
-//! run. That covers the moment before the node's first report, and nodes of older versions.
+//! A claim decides if there is one (`tie.rs`). Until the leader has made it, the tasks of the slot show its node.
 
 use std::time::Duration;
 
 use skep_proto::model::{
-    Availability, DataKind, DataMount, DesiredState, Mode, Moment, NodeId, NodeState, Revision, Service, Slot, Task,
-    TaskId, TaskState,
+    Availability, DataKind, DataMount, DesiredState, Moment, NodeId, NodeState, Revision, Service, Slot, Task, TaskId,
+    TaskState,
 };
 
 use super::{DataTie, DataView, TieCause};
-use crate::feature;
 use crate::store::State;
 
 /// Binds a task to the node that stores the data of the task's slot.
@@ -29,13 +27,6 @@ impl VolumeBinding {
     pub fn holds(self, now: Moment) -> bool {
         self.ends_at.is_none_or(|end| end > now)
     }
-}
-
-/// Returns whether a service records the node on which a revision has last run. This is true for a
-/// single replica with a named volume. Feature level 3 has no other record of such a node.
-#[must_use]
-pub fn prefers_last_node(service: &Service, revision: &Revision) -> bool {
-    service.spec.mode == (Mode::Replicated { replicas: 1 }) && revision.task.written_volumes().next().is_some()
 }
 
 /// Returns whether the slots of a revision own data.
@@ -70,47 +61,6 @@ fn local_tie<'t, 'a>(ties: &'t [DataTie<'a>]) -> Option<(NodeId, &'t DataTie<'a>
 }
 
 impl State {
-    /// Returns whether `apply` records the nodes of a revision's slots.
-    fn records_data_of(&self, service: &Service, revision: &Revision) -> bool {
-        revision.task.has_slot_volumes()
-            || (self.feature_level() >= feature::LOCAL_DATA && is_tied_to_data(service, revision))
-    }
-
-    /// Returns the key of a slot in the service's `volume_nodes`. A single replica has the key 1,
-    /// because it can be in any slot after scaling down.
-    #[must_use]
-    pub fn volume_key(&self, service: &Service, slot: Slot) -> Option<u32> {
-        let Slot::Replica(number) = slot else { return None };
-        let is_single = service.spec.mode.is_single() && self.feature_level() >= feature::LOCAL_DATA;
-        Some(if number != 1 && is_single && !service.spec.task.has_slot_data() { 1 } else { number })
-    }
-
-    /// Returns the node that the service records for the data of a slot. Returns `None` if that node
-    /// rejected all tasks of the slot, because they then wrote no data.
-    #[must_use]
-    pub fn volume_node(&self, service: &Service, slot: Slot) -> Option<NodeId> {
-        let found = service.placement_status.volume_nodes.get(&self.volume_key(service, slot)?)?;
-        // The volumes may hold data even if the first task was rejected. Another task of the slot
-        // may have been assigned to this node before the managers learned of the rejection.
-        let may_have_run = |task: &Task| used_node(task) == Some(found.node);
-        let is_empty =
-            self.task(found.first_task).is_some_and(never_ran) && !self.slot(service.id, slot).any(may_have_run);
-        (!is_empty).then_some(found.node)
-    }
-
-    /// Returns the node on which a slot has last used its data. It differs from
-    /// [`State::volume_node`] if a move of the slot was cancelled, or has only just begun.
-    #[must_use]
-    pub fn data_node(&self, service: &Service, slot: Slot) -> Option<NodeId> {
-        let has_data = |task: &&Task| {
-            task.status.running_since.is_some()
-                && task.desired != DesiredState::Remove
-                && service.revision_of(task).is_some_and(|revision| self.records_data_of(service, revision))
-        };
-        let last = self.slot(service.id, slot).filter(has_data).last();
-        last.and_then(|task| task.node).or_else(|| self.volume_node(service, slot))
-    }
-
     /// Returns the slot of a service with at most one replica.
     #[must_use]
     pub fn only_slot(&self, service: &Service) -> Slot {
@@ -166,13 +116,12 @@ impl DataView<'_> {
         if sources.is_empty() {
             return None;
         }
-        let mut nodes = self.state.service(self.id).map(|it| self.used_nodes(it, slot, replaced)).unwrap_or_default();
+        let mut nodes = Vec::from_iter(self.last_node(slot, replaced));
         if nodes.first().is_some_and(|node| self.state.node(*node).is_none()) {
             nodes.splice(..0, sources.iter().find_map(|source| self.rejoined_node(source)));
         }
         // `needs.rs` finds the data of a new single replica, because it may be on several nodes.
         if self.task.has_slot_data() {
-            nodes.extend(self.kept_node(number).filter(|node| self.allows(*node)));
             nodes.extend(sources.iter().find_map(|source| self.local_holders(source).find(|node| self.allows(*node))));
         }
         nodes.into_iter().find_map(|node| {
@@ -189,18 +138,14 @@ impl DataView<'_> {
         self.home(self.state.remaining_slot(service), None)
     }
 
-    /// Returns the nodes on which a slot may have used its data, the most certain one first. The
-    /// previous task and the record differ after a cancelled move: the slot began to move to another
-    /// node, but then the old node became available again.
-    fn used_nodes(&self, service: &Service, slot: Slot, replaced: Option<TaskId>) -> Vec<NodeId> {
+    /// Returns the node on which the last task of a slot may have used its data.
+    fn last_node(&self, slot: Slot, replaced: Option<TaskId>) -> Option<NodeId> {
+        let service = self.state.service(self.id)?;
         let has_data = |task: &&Task| service.revision_of(task).is_some_and(|it| is_tied_to_data(service, it));
         let stays = |task: &&Task| used_node(task).is_some() && task.desired != DesiredState::Remove;
         let replaced = replaced.and_then(|id| self.state.task(id)).filter(|task| used_node(task).is_some());
-        let previous = replaced.or_else(|| self.state.slot(service.id, slot).filter(stays).last()).filter(has_data);
-        let has_run = previous.filter(|task| task.status.running_since.is_some());
-        let last = service.placement_status.last_node.filter(|_| !self.task.has_slot_data());
-        let recorded = self.state.volume_node(service, slot).or(last);
-        [has_run.and_then(used_node), recorded, previous.and_then(used_node)].into_iter().flatten().collect()
+        let previous = replaced.or_else(|| self.state.slot(service.id, slot).filter(stays).last());
+        previous.filter(has_data).and_then(used_node)
     }
 
     /// Returns whether a source binds a slot to a node that the slot has used.

@@ -10,7 +10,6 @@ use skep_proto::model::{
 };
 
 use super::{DataClaim, DataNeed, DataTie, DataView, TieCause, mark_on};
-use crate::feature;
 use crate::store::State;
 
 /// Maximum number of sources that the list of a node's data names.
@@ -119,9 +118,6 @@ impl<'a> DataStory<'a> {
             // The task does not wait for this data, so the scheduler has the real reason.
             Some(after) if after.is_zero() => return None,
             Some(after) => ways.push(format!("wait: after {}s, it starts without this data", after.as_secs())),
-            None if self.state.feature_level() < feature::DATA_IDENTITY => ways.push(format!(
-                "start without this data with `skep service update --start-without-data after=0s {name}`"
-            )),
             None if is_rival => ways.push(format!(
                 "let both write with `skep service use-copy {name}`, or give this one new data with `skep service \
                  start-empty {name}`"

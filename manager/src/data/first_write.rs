@@ -12,7 +12,6 @@ use skep_proto::model::{DataKind, Mode, Node, NodeId, Task, TaskState};
 use super::binding::used_node;
 use super::image_volumes::unwritten_paths;
 use super::{DataView, is_tied_to_data, mark_on};
-use crate::feature;
 use crate::store::State;
 
 /// The scheduler's reason for such a wait. It ends by itself, so a drain is not complete yet.
@@ -30,9 +29,7 @@ pub(crate) struct UnboundCopy {
 impl DataView<'_> {
     /// Returns whether a first file binds a replica that was free before.
     pub(super) fn guards_first_writes(&self) -> bool {
-        matches!(self.spec.mode, Mode::Replicated { .. })
-            && self.task.placement.volume_move_after.is_none()
-            && self.state.feature_level() >= feature::DATA_IDENTITY
+        matches!(self.spec.mode, Mode::Replicated { .. }) && self.task.placement.volume_move_after.is_none()
     }
 
     /// Returns the content of the local sources that a task mounts, unless one of them binds its slot.

@@ -39,16 +39,18 @@ impl State {
         // A node that cannot say what it has checks the identity itself before it starts a task.
         let home = self.node(claim.node).filter(|node| has_data(node, claim) != Some(false));
         let home = home.map(|node| node.id);
-        if claim.mark.id.is_none() || matches!(claim.slot, Slot::Node(_)) {
+        let may_have_heir = claim.mark.id.is_some() || (claim.is_assumed() && self.node(claim.node).is_none());
+        if !may_have_heir || matches!(claim.slot, Slot::Node(_)) {
             return home.into_iter().collect();
         }
         let holders = self.data_holders(&claim.source).filter_map(|(node, _)| self.node(node));
-        let holders = holders.filter(|node| has_data(node, claim) == Some(true));
+        let holders = holders.filter(|node| has_data(node, claim).unwrap_or(claim.is_assumed()));
         if claim.is_shared {
             return holders.map(|node| node.id).chain(home).collect();
         }
         let generation = |node: &Node| mark_on(node, &claim.source).map_or(0, |mark| mark.generation);
-        let heirs = holders.filter(|node| generation(node) > claim.mark.generation || self.has_rejoined(node, claim));
+        let is_moved_to = |node: &Node| claim.mark.id.is_some() && generation(node) > claim.mark.generation;
+        let heirs = holders.filter(|node| is_moved_to(node) || self.has_rejoined(node, claim));
         // The clock can go back, so the time of the join alone does not find the present node of a machine.
         let heir =
             heirs.max_by_key(|node| (generation(node), node.status.state != NodeState::Down, node.meta.created_at));

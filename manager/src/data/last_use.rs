@@ -7,7 +7,6 @@ use skep_proto::model::{Service, Task, TaskState};
 
 use super::tie::is_same_path;
 use super::{DataClaim, DataView};
-use crate::feature;
 use crate::store::{Change, State};
 
 impl State {
@@ -79,8 +78,7 @@ impl State {
     /// Returns whether the start of a task decides which of several sources its slot has used last. Its state STARTING
     /// must then be stored.
     pub(crate) fn has_choice_of_data(&self, task: &Task) -> bool {
-        let service = self.service(task.service).filter(|_| self.feature_level() >= feature::LEADER_CLAIMS);
-        let Some(name) = service.map(|it| it.spec.name.folded()) else { return false };
+        let Some(name) = self.service(task.service).map(|it| it.spec.name.folded()) else { return false };
         self.claims().of_slot(&name, task.slot).any(|claim| self.claims_in_place_of(claim).next().is_some())
     }
 

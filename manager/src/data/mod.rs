@@ -17,14 +17,14 @@
 //! - **Input.** Each node reports the identity of its volumes, and of the host paths that services
 //!   mount ([`skep_proto::model::NodeData`]). The leader derives from the reports which data each slot has
 //!   used (`record.rs`). `apply` only stores these claims, so a mend here needs no new feature level. The
-//!   rules of earlier levels are in `store/earlier`.
+//!   rules of earlier levels are in `store/migrate`.
 //! - **Crash and leader change.** The claims follow from the stored state, so a new leader makes the
 //!   missing ones.
 //! - **Names** find the data only the first time, and for tasks that only read (`needs.rs`).
 //! - **Why a claim names its service.** It must outlive the service and the node, so it cannot be a
 //!   part of either.
-//! - **Without identities.** Nodes of older versions report none, and earlier feature levels store
-//!   none. A slot is then bound to a node (`binding.rs`, `kept.rs`).
+//! - **Before a report.** The tasks of a slot show its node until it has a claim (`binding.rs`). If the node says
+//!   nothing about a source, the claim has no id, and its copy counts as filled.
 //!
 //! The scheduler, the orchestrator and the API all ask a [`DataView`], so they get the same answers.
 
@@ -34,13 +34,13 @@ mod first_write;
 mod given_up;
 mod identity;
 pub(crate) mod image_volumes;
-mod kept;
 mod last_use;
 mod left_files;
 mod losses;
 mod needs;
 pub(crate) mod overlap;
 mod owners;
+mod predecessors;
 pub(crate) mod rebind;
 pub(crate) mod record;
 mod replacement;
@@ -55,10 +55,9 @@ mod writers;
 use skep_proto::model::cache::{cache_label, has_only_caches, is_cache};
 use skep_proto::model::{DataKind, DataMount, NodeId, Revision, Service, ServiceId, ServiceSpec, TaskSpec};
 
-pub use binding::{VolumeBinding, is_tied_to_data, prefers_last_node};
+pub use binding::{VolumeBinding, is_tied_to_data};
 pub(crate) use first_write::REPORT_WAIT;
 pub(crate) use identity::mark_on;
-pub use kept::KeptVolumeIndex;
 pub use needs::{DataNeed, DataNeeds};
 use tie::{DataTie, TieCause, repository_of};
 

@@ -5,6 +5,7 @@
 //! - **A single replica goes to the data that services write.** Services that share a source with it
 //!   run on its node. Several replicas alone share the only filled copy, or else have one on each node.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::is_path;
@@ -325,13 +326,11 @@ impl<'a> DataView<'a> {
     pub fn copies(&self, source: &str) -> BTreeSet<NodeId> {
         let usable = |nodes: &mut dyn Iterator<Item = NodeId>| nodes.filter(|it| self.can_use(*it, source)).collect();
         let mut empty = self.state.data_holders(source).map(|(node, _)| node);
-        let kept = self.node_that_keeps(source, 1);
-        // A service that is created again returns to its own copy, unless it has used another since.
-        let is_new = self.spec.mode.is_single() && !self.state.tasks_of(self.id).any(|task| task.node.is_some());
-        let ranks: [BTreeSet<NodeId>; 6] = [
-            usable(&mut kept.into_iter().filter(|(is_own, _)| *is_own && is_new).map(|(_, node)| node)),
+        let left = self.state.claims().of_replicas(source).filter(|claim| claim.is_left() && claim.is_filled());
+        let left = left.max_by_key(|claim| (claim.left, Reverse(claim.since)));
+        let ranks: [BTreeSet<NodeId>; 5] = [
             self.nodes_in_use(source),
-            usable(&mut kept.into_iter().map(|(_, node)| node)),
+            usable(&mut left.into_iter().flat_map(|claim| self.state.nodes_with_data(claim))),
             usable(&mut self.local_holders(source).filter(|node| self.has_files(*node, source))),
             usable(&mut self.local_holders(source)),
             usable(&mut empty),

@@ -12,8 +12,7 @@ use skep_proto::model::data_mark::{DataContent, DataMark};
 use skep_proto::model::{DataKind, DataMount, DesiredState, Node, NodeState, Revision, Service, Slot, Task, TaskState};
 
 use super::tie::is_same_path;
-use super::{DataClaim, DataView, TieCause, mark_on};
-use crate::feature;
+use super::{DataClaim, DataView, TieCause, is_tied_to_data, mark_on};
 use crate::store::{Change, ClaimKey, ClaimUpdate, State};
 
 /// Number of updates at which a proposal is full. The next one follows at once.
@@ -32,9 +31,6 @@ pub(crate) struct DueClaims {
 
 /// Finds the next changes that the claims need, except for the `frozen` ones.
 pub(crate) fn due_claims(state: &State, frozen: &BTreeSet<ClaimKey>) -> DueClaims {
-    if state.feature_level() < feature::LEADER_CLAIMS {
-        return DueClaims::default();
-    }
     let mut batch = ClaimBatch { state, frozen, claims: BTreeMap::new(), wanted: BTreeSet::new() };
     batch.follow_reports();
     // Each step builds on the stored result of the steps before it.
@@ -91,6 +87,14 @@ impl ClaimBatch<'_> {
                 self.add(older.map(DataClaim::key).chain([claim.key()]).map(|key| (key, None)).collect());
                 continue;
             }
+            let reported = state.node(claim.node).and_then(|node| mark_on(node, &claim.source));
+            if let Some(mark) = reported
+                && claim.is_assumed()
+            {
+                let is_shared = state.data_holders(&claim.source).any(|it| it == (claim.node, DataKind::Shared));
+                self.add(vec![(claim.key(), mark.id.map(|_| DataClaim { mark, is_shared, ..claim.clone() }))]);
+                continue;
+            }
             if state.is_disowned(claim) {
                 self.add(vec![(claim.key(), None)]);
                 continue;
@@ -137,7 +141,7 @@ impl ClaimBatch<'_> {
             let writes_data = |it: &Arc<Revision>| DataView::of(state, service, it).writes_data();
             if !state.has_successor(service) && service.revisions.values().any(writes_data) {
                 let uses = state.slots(service.id).flat_map(|(_, tasks)| DataUse::of_slot(state, service, &tasks));
-                for data_use in uses.chain(DataUse::of_idle_slots(state, service)) {
+                for data_use in uses {
                     count += 1;
                     data_use
                         .claims()
@@ -191,7 +195,9 @@ impl ClaimBatch<'_> {
         let (state, claims) = (self.state, self.state.claims());
         let is_left =
             |other: &&DataClaim| other.service != claim.service && state.service_by_name(&other.service).is_none();
-        let is_same = |it: &&DataClaim| it.node == claim.node || (it.slot, it.mark.id) == (claim.slot, claim.mark.id);
+        let is_same = |it: &&DataClaim| {
+            it.node == claim.node || (it.mark.id.is_some() && (it.slot, it.mark.id) == (claim.slot, claim.mark.id))
+        };
         let former = claims.on_source(&claim.source).filter(is_same).filter(is_left).filter(|_| !claim.is_left());
         let former: BTreeSet<&String> = former.map(|other| &other.service).collect();
         let mut writes = BTreeMap::new();
@@ -220,13 +226,15 @@ impl ClaimBatch<'_> {
 }
 
 impl State {
-    /// Returns whether the leader is about to derive the first claim on a volume of the image from the tasks of a slot.
-    pub(crate) fn awaits_image_claim(&self, service: &Service, tasks: &[&Task]) -> bool {
-        let is_first = |it: DataClaim| {
-            image_volume_path(&it.source).is_some() && self.claims().get(&it.source, it.slot, &it.service).is_none()
+    /// Returns whether the leader is about to derive a first claim from the tasks of a slot.
+    pub(crate) fn awaits_first_claim(&self, service: &Service, tasks: &[&Task]) -> bool {
+        let is_first =
+            |it: DataClaim| self.claims().get(&it.source, it.slot, &it.service).is_none() && !self.is_disowned(&it);
+        let may_have_files = |task: &&Task| {
+            service.revision_of(task).is_some_and(|it| is_tied_to_data(service, it))
+                || self.unbound_copy(task).is_some_and(|copy| copy.has_files)
         };
-        self.feature_level() >= feature::LEADER_CLAIMS
-            && tasks.iter().any(|task| self.unbound_copy(task).is_some_and(|copy| copy.has_files))
+        tasks.iter().any(may_have_files)
             && !self.has_successor(service)
             && DataUse::of_slot(self, service, tasks).iter().flat_map(DataUse::claims).any(is_first)
     }
@@ -293,8 +301,7 @@ struct DataUse<'a> {
     service: &'a Service,
     slot: Slot,
     node: &'a Node,
-    /// `None` for a slot that has run at a feature level without claims.
-    task: Option<&'a Task>,
+    task: &'a Task,
 }
 
 impl<'a> DataUse<'a> {
@@ -314,33 +321,13 @@ impl<'a> DataUse<'a> {
         let next = counted().find(|task| !has_run(task) && task.holds_resources());
         let used = |task: &'a Task| {
             let view = DataView::of(state, service, service.revision_of(task)?);
-            Some(Self { view, service, slot: task.slot, node: state.node(task.node?)?, task: Some(task) })
+            Some(Self { view, service, slot: task.slot, node: state.node(task.node?)?, task })
         };
         last.into_iter().chain(next).filter_map(used).collect()
     }
 
-    /// Returns the uses of the slots that an earlier level has bound to a node, and that have no task.
-    fn of_idle_slots(state: &'a State, service: &'a Service) -> Vec<Self> {
-        let (name, has_slot_data) = (service.spec.name.folded(), service.spec.task.has_slot_data());
-        let is_idle = |slot: &Slot| match has_slot_data {
-            true => {
-                state.slot(service.id, *slot).next().is_none() && state.claims().of_slot(&name, *slot).next().is_none()
-            }
-            false => state.tasks_of(service.id).next().is_none() && state.claims().of_service(&name).next().is_none(),
-        };
-        let view = DataView::of(state, service, service.current());
-        let used =
-            |slot| Some(Self { view, service, slot, node: state.node(state.volume_node(service, slot)?)?, task: None });
-        let slots = service.placement_status.volume_nodes.keys().copied().map(Slot::Replica);
-        slots.filter(|slot| !service.removing && is_idle(slot)).filter_map(used).collect()
-    }
-
-    fn has_run(&self) -> bool {
-        self.task.is_none_or(has_run)
-    }
-
     fn is_running(&self) -> bool {
-        self.task.is_some_and(|task| has_run(task) && task.desired.is_live() && task.holds_resources())
+        has_run(self.task) && self.task.desired.is_live() && self.task.holds_resources()
     }
 
     /// Returns the claims that differ from the stored ones.
@@ -360,7 +347,10 @@ impl<'a> DataUse<'a> {
         let state = self.view.state;
         let source = self.view.source_on(mount, self.slot, self.node.id, "");
         let reported = mark_on(self.node, &source);
-        let mark = reported.unwrap_or_default();
+        let mark = match reported {
+            None if self.has_written_unseen(mount, &source) => DataClaim::ASSUMED,
+            _ => reported.unwrap_or_default(),
+        };
         let seen = DataClaim {
             mark,
             since: state.index() + 1,
@@ -376,7 +366,7 @@ impl<'a> DataUse<'a> {
         }
         let next = match known {
             None => self.first_claim(seen, mount)?,
-            Some(_) if !self.has_run() || is_outdated(self.node, self.slot) => return None,
+            Some(_) if !has_run(self.task) || is_outdated(self.node, self.slot) => return None,
             Some(_) if self.service.removing && own.is_none() => return None,
             Some(known) if known.mark.id.is_none() && known.node == self.node.id => seen.with_history_of(known),
             Some(known) if !self.is_newer_than(known, mark) => return None,
@@ -400,18 +390,25 @@ impl<'a> DataUse<'a> {
         (is_kept && Some(&next) != stored).then_some(next)
     }
 
+    /// Returns whether the slot owns a source that it has used, and that the report of its node leaves out.
+    fn has_written_unseen(&self, mount: &DataMount, source: &str) -> bool {
+        let is_owned = self.view.task.owned_mounts(self.service.spec.mode).any(|it| it == *mount);
+        let may_be_local = self.view.kind(self.node.id, source).is_none_or(DataKind::is_local);
+        is_owned && may_be_local && has_run(self.task) && !mount.source.contains(".Node.")
+    }
+
     /// Returns whether the task has run on a copy of its own, because it got its node before another service's claim.
     fn has_run_apart_from(&self, other: &DataClaim, seen: &DataClaim) -> bool {
         let is_other_copy = other.node != seen.node && seen.mark.id.is_some_and(|id| other.mark.id != Some(id));
         // An empty directory can be the mount point of shared storage.
         let may_fill = self.is_running() && !other.is_shared;
-        self.has_run() && other.service != seen.service && is_other_copy && (seen.is_filled() || may_fill)
+        has_run(self.task) && other.service != seen.service && is_other_copy && (seen.is_filled() || may_fill)
     }
 
     /// Returns whether the task has used its data after a claim was made. The leader may see a short task
     /// only after its end. It then counts if it has left files, and no user has chosen other data.
     fn is_newer_than(&self, known: &DataClaim, seen: DataMark) -> bool {
-        let is_later = self.task.is_some_and(|task| task.meta.version > known.since);
+        let is_later = self.task.meta.version > known.since;
         match self.is_running() {
             true => is_later || known.replaces.is_none() || known.node == self.node.id,
             false => {
@@ -430,7 +427,7 @@ impl<'a> DataUse<'a> {
     /// Returns whether this slot is the single replica, and not one that a scale-down removes.
     fn is_only_replica(&self) -> bool {
         let mut others = self.view.state.tasks_of(self.service.id).filter(|it| it.slot != self.slot);
-        let stays = self.task.is_some_and(Task::is_live);
+        let stays = self.task.is_live();
         self.view.claims_image_volumes() && others.all(|other| stays && !other.is_live())
     }
 
@@ -452,19 +449,16 @@ impl<'a> DataUse<'a> {
             let old = self.view.replaced_claim(&seen.source, &seen.target, self.slot);
             old.is_some_and(|old| self.view.can_hand_over(old))
         };
-        if !seen.is_filled() && self.task.is_some_and(|task| task.status.running_since.is_none()) && awaits_files() {
+        if !seen.is_filled() && self.task.status.running_since.is_none() && awaits_files() {
             return None;
         }
         // A node reports a path that depends on the node only after a claim has named it.
         let is_unwatched = self.view.source_in(mount, Slot::Replica(1)).contains("{{");
-        let is_known = seen.mark.id.is_some() || (is_unwatched && mark_on(self.node, &seen.source).is_none());
+        let is_known =
+            seen.mark.id.is_some() || seen.is_assumed() || (is_unwatched && mark_on(self.node, &seen.source).is_none());
         // The node may still reject a task that has not run, because it finds other data.
-        let is_used = self.has_run() || (seen.is_filled() && state.claims().on_source(&seen.source).next().is_none());
-        // A service from an earlier level knows only the node of its original data.
-        let original = state.volume_node(service, Slot::Replica(1)).or(service.placement_status.last_node);
-        let is_first = || state.claims().on_node(seen.node).all(|other| other.service != seen.service);
-        let is_original = original == Some(seen.node) && !service.spec.mode.is_single() && is_first();
-        let since = if is_original { 0 } else { seen.since };
-        (is_known && is_used).then_some(DataClaim { since, ..seen })
+        let is_used =
+            has_run(self.task) || (seen.is_filled() && state.claims().on_source(&seen.source).next().is_none());
+        (is_known && is_used).then_some(seen)
     }
 }

@@ -14,7 +14,6 @@ use super::review::{SpecChange, SpecOrigin};
 use super::tie::is_same_path;
 use super::writers::FIRST;
 use super::{DataClaim, DataView};
-use crate::feature;
 use crate::store::{Change, ClaimState, State, forgotten};
 
 /// Data of a service that the files of its stack no longer have.
@@ -28,7 +27,7 @@ impl State {
     /// Returns the changes with which a user removes a service. Its stack remembers it.
     pub(crate) fn removal_of(&self, service: &Service) -> Vec<Change> {
         let mut changes = self.service_removal(service);
-        if let Some(stack) = stack_of(&service.spec.labels).filter(|_| self.feature_level() >= feature::LEADER_CLAIMS) {
+        if let Some(stack) = stack_of(&service.spec.labels) {
             changes.push(Change::SetFormerService(Box::new(pb::FormerService {
                 stack: stack.to_owned(),
                 name: service.spec.name.folded(),

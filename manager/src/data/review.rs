@@ -18,7 +18,6 @@ use super::replacement::dropped_data;
 use super::tie::short_name;
 use super::writers::{FIRST, OtherWriter};
 use super::{DataClaim, DataView};
-use crate::feature;
 use crate::store::{Change, ClaimState, State};
 
 /// Says where new specs come from.
@@ -237,7 +236,7 @@ impl<'a> DataReviewer<'a> {
             }
         };
         if !is_undeclared {
-            if is_server && is_foreign && state.feature_level() >= feature::LEADER_CLAIMS {
+            if is_server && is_foreign {
                 self.declare(view.hold_for(other));
             }
             let risk =
@@ -252,10 +251,6 @@ impl<'a> DataReviewer<'a> {
                 ", which is not in the files; give one of them other data, or use --allow-second-writer"
             }
             SpecOrigin::Rollback => "; remove that service first, or deploy the files that you need",
-            // Without claims, a task cannot wait.
-            _ if state.feature_level() < feature::DATA_IDENTITY => {
-                "; remove that service first, or use `skep stack deploy`"
-            }
             _ => {
                 self.found.claims.push(view.hold_for(other));
                 let end = if change.is_deploy() { " unless this deploy has both services" } else { "" };

@@ -19,7 +19,7 @@ use skep_proto::model::data_mark::{CopyEvents, DataContent, DataId, DataMark, Da
 use skep_proto::model::mount::BindOptions;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{
-    Availability, Cluster, DataKind, Meta, Mode, Mount, MountKind, Node, NodeData, NodeState, ServiceId, ServiceName,
+    Availability, Cluster, DataKind, Mode, Mount, MountKind, Node, NodeData, NodeState, ServiceId, ServiceName,
     ServiceSpec, Slot, Task, TaskState,
 };
 use skep_proto::pb::{self, DataChoice};

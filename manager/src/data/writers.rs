@@ -12,7 +12,6 @@ use skep_proto::model::{DataKind, Service, Slot, Task};
 use super::overlap::is_database;
 use super::tie::is_same_path;
 use super::{DataClaim, DataView, mark_on, repository_of};
-use crate::feature;
 use crate::store::{ClaimState, State};
 
 /// The slot whose claim holds a whole service.
@@ -32,7 +31,7 @@ impl State {
     pub(super) fn released(&self, hold: &DataClaim) -> DataClaim {
         let mut claim = hold.clone();
         let rival = std::mem::take(&mut claim.rival);
-        if self.feature_level() >= feature::LEADER_CLAIMS && !claim.partners.contains(&rival) {
+        if !claim.partners.contains(&rival) {
             claim.partners.push(rival);
         }
         claim

@@ -8,7 +8,6 @@ use std::net::IpAddr;
 use skep_proto::model::NodeId;
 use skep_proto::pb;
 
-use crate::feature;
 use crate::store::{SharedSetting, State};
 
 /// The addresses that one session has sent to its node.
@@ -22,8 +21,10 @@ impl SentAddresses {
     /// Returns the addresses if they have changed, and records them as sent. The first confined task of a node
     /// comes with `has_new_tasks`.
     pub(super) fn update(&mut self, state: &State, node: NodeId, has_new_tasks: bool) -> Option<pb::NodeAddresses> {
-        let is_needed = self.sent.is_some() || state.gets_closed_nodes(node, has_new_tasks);
-        let cluster = state.cluster().filter(|_| is_needed && state.feature_level() >= feature::CONFINEMENT)?;
+        if self.sent.is_none() && !state.gets_closed_nodes(node, has_new_tasks) {
+            return None;
+        }
+        let cluster = state.cluster()?;
         let (index, route_ports) = (state.networks(), Vec::from(cluster.edge.ports().map(u32::from)));
         if let Some((seen, sent)) = &mut self.sent {
             let keys = index.settings_since(std::mem::replace(seen, index.position()));

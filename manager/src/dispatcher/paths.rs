@@ -7,7 +7,6 @@ use skep_proto::model::data::DATA_BYTES_MAX;
 use skep_proto::model::{FeatureLevel, NodeId};
 use skep_proto::pb;
 
-use crate::feature;
 use crate::store::State;
 
 /// The paths that a session has sent to its agent.
@@ -15,8 +14,6 @@ use crate::store::State;
 pub(super) struct SentPaths {
     paths: Option<Arc<BTreeSet<String>>>,
     copies: Option<pb::BoundCopies>,
-    /// Whether the store has ignored a part of the node's reports, because the feature level was too low.
-    was_ignored: bool,
     /// The feature level at which the paths were sent.
     level: FeatureLevel,
 }
@@ -42,10 +39,10 @@ impl SentPaths {
 
     fn changed_paths(&mut self, state: &State) -> Option<pb::WatchedPaths> {
         let level = state.feature_level();
-        self.was_ignored |= level < feature::LOCAL_DATA || (self.paths.is_some() && level != self.level);
+        // The store may have ignored a part of the node's description at the lower level.
+        let describe_again = self.paths.is_some() && level != self.level;
         let wanted = state.watched_paths();
-        let is_known = !self.was_ignored && self.paths.as_ref().is_some_and(|sent| Arc::ptr_eq(sent, wanted));
-        if level < feature::LOCAL_DATA || is_known {
+        if !describe_again && self.paths.as_ref().is_some_and(|sent| Arc::ptr_eq(sent, wanted)) {
             return None;
         }
         (self.paths, self.level) = (Some(Arc::clone(wanted)), level);
@@ -54,14 +51,11 @@ impl SentPaths {
             bytes += path.len();
             bytes <= DATA_BYTES_MAX
         });
-        Some(pb::WatchedPaths {
-            paths: paths.cloned().collect(),
-            describe_again: std::mem::take(&mut self.was_ignored),
-        })
+        Some(pb::WatchedPaths { paths: paths.cloned().collect(), describe_again })
     }
 
     fn changed_copies(&mut self, node: NodeId, state: &State) -> Option<pb::BoundCopies> {
-        let copies = (state.feature_level() >= feature::DATA_IDENTITY).then(|| state.bound_copies(node));
+        let copies = Some(state.bound_copies(node));
         if copies == self.copies {
             return None;
         }

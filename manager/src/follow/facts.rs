@@ -6,7 +6,6 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, NodeData, ObjectKind};
 use skep_proto::pb::{self, FollowState, FollowedStack, StackOrigin, StackState};
 
-use crate::feature;
 use crate::store::{Change, State};
 
 /// The label of each service that a follower has deployed as a preview. A rollback restores it with the spec.
@@ -168,7 +167,6 @@ pub(super) fn changes_ending(
             }
         }
     }
-    let is_old = state.feature_level() < feature::FOLLOWER_RELEASES;
-    changes.push(Change::SetFollower(Box::new(if is_old { Change::older_follower(follower) } else { follower })));
+    changes.push(Change::SetFollower(Box::new(follower)));
     changes
 }

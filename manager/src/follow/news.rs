@@ -5,7 +5,6 @@ use skep_proto::model::follow::follow_command;
 use skep_proto::pb::{self, FollowState, FollowedStack, ProblemChange};
 
 use super::facts::has_room;
-use crate::feature;
 use crate::store::{Change, State};
 
 /// News are dropped while so many events are not delivered. The rest of the outbox is for problems.
@@ -41,7 +40,7 @@ pub(super) fn announce(
     follower: &mut pb::Follower,
     now: Moment,
 ) -> Option<Change> {
-    if !follower.makes_previews() || state.feature_level() < feature::FOLLOWER_RELEASES {
+    if !follower.makes_previews() {
         return None;
     }
     let mut news = Vec::new();

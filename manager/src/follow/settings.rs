@@ -10,7 +10,6 @@ use skep_proto::pb::{self, FollowState};
 use super::facts::is_replaced;
 use super::steps::queue;
 use super::{FollowError, login, release};
-use crate::feature;
 use crate::store::State;
 
 /// Further followers, and larger settings, are refused.
@@ -70,18 +69,6 @@ fn check_address(spec: &pb::FollowSpec, secrets: &pb::FollowerSecrets) -> Result
         return Err(format!("this is the address of a page; write '{address}'"));
     }
     if spec.url.contains(|it: char| it.is_control() || " #?".contains(it)) { Err(form.to_owned()) } else { Ok(()) }
-}
-
-/// Returns whether managers below `feature::FOLLOWER_RELEASES` would miss a part of the settings.
-fn needs_upgrade(name: &str, spec: &pb::FollowSpec, secrets: &pb::FollowerSecrets) -> bool {
-    RepositoryAddress::parse(&spec.url).is_some_and(|it| it.scheme == "ssh" || !it.user.is_empty())
-        || (spec.branch.contains('*') && !name.contains('*'))
-        || !spec.resolve_image.is_empty()
-        || spec.confine.is_some()
-        || spec.basic_auth.is_some()
-        || spec.forward_auth.is_some()
-        || spec.wildcard.is_some()
-        || secrets.env_sources.iter().any(|source| !source.shell.is_empty())
 }
 
 /// Checks the other settings.
@@ -220,12 +207,6 @@ pub(super) fn follow(
     if ![0, secrets.env_files.len()].contains(&secrets.env_sources.len()) {
         return Err(FollowError::Invalid("give a source for each env file, or none".to_owned()));
     }
-    let is_old = state.feature_level() < feature::FOLLOWER_RELEASES;
-    if is_old && needs_upgrade(name, &spec, &secrets) {
-        let why = "SSH, a user in the address, tags, --resolve-image, --confine, --wildcard, a login and variables of \
-                   the shell need newer managers";
-        return Err(FollowError::Refused(format!("{why}; upgrade all of them")));
-    }
     if request.encoded_len() > SETTINGS_BYTES_MAX {
         return Err(FollowError::Invalid(format!("its env files have more than {} KiB", SETTINGS_BYTES_MAX >> 10)));
     }
@@ -263,7 +244,7 @@ pub(super) fn follow(
     let (max_previews, wildcard) = (spec.max_previews, spec.wildcard.clone());
     let deploys_again = pb::FollowSpec { max_previews, wildcard, ..follower.spec().clone() } != spec
         || old.env_files != secrets.env_files
-        || (!is_old && old.env_sources != secrets.env_sources)
+        || old.env_sources != secrets.env_sources
         || old.registry_logins != secrets.registry_logins;
     if deploys_again {
         follower.generation = now.0.max(follower.generation + 1);
@@ -311,7 +292,7 @@ fn keep_protection(state: &State, stored: &pb::Follower, spec: &mut pb::FollowSp
         let name = stored.name.replace("_*", "-*");
         return Err(FollowError::Invalid(format!("names with _ before the * belong to another stack; write '{name}'")));
     }
-    let confines = is_new && stored.makes_previews() && state.feature_level() >= feature::CONFINEMENT;
+    let confines = is_new && stored.makes_previews();
     spec.confine = spec.confine.or(stored.spec().confine).or(confines.then_some(true));
     spec.basic_auth = spec.basic_auth.take().or_else(|| stored.spec().basic_auth.clone());
     spec.forward_auth = spec.forward_auth.take().or_else(|| stored.spec().forward_auth.clone());

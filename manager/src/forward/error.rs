@@ -8,7 +8,15 @@ use skep_proto::model::NodeId;
 use super::quorum::QuorumStatus;
 use crate::caller::CallerError;
 use crate::net::DialError;
-use crate::store::ProposeError;
+use crate::store::{ProposeError, State};
+
+/// Names some nodes of an older version in brackets. Returns an empty string if there is none.
+pub(super) fn old_nodes(state: &State) -> String {
+    let old = state.nodes().filter(|node| node.description.protocol() < crate::feature::NEWEST);
+    let names: Vec<_> =
+        old.take(5).map(|it| format!("{} runs {}", it.description.hostname, it.description.engine_version)).collect();
+    if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) }
+}
 
 /// The reason why a call that needs the leader has failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -16,6 +24,22 @@ pub enum ForwardError {
     /// There is no leader.
     #[error("reach the leader of the swarm: {0}")]
     NoLeader(QuorumStatus),
+    /// The state has a feature level at which this version does not work.
+    #[error(
+        "use the swarm: its state is from before version 0.4; install this version on all managers, and restart them"
+    )]
+    OldLevel,
+    /// The request has a setting that a node of the last release would ignore.
+    #[error(
+        "use the setting {field}: the upgrade of the swarm is not complete{nodes}; nothing was changed; finish it with \
+         `skep swarm upgrade`, and remove --feature-level-max from the managers"
+    )]
+    NewField {
+        /// The name of the field in the API.
+        field: &'static str,
+        /// The result of [`old_nodes`].
+        nodes: String,
+    },
     /// This manager cannot connect to the leader.
     #[error(
         "forward the call to the leader of the swarm ({leader}); nothing was changed; try another \

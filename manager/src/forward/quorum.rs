@@ -5,7 +5,6 @@ use std::fmt;
 
 use skep_proto::model::Node;
 
-use crate::feature::{FIRST_RELEASE, OLDEST};
 use crate::store::State;
 
 /// Maximum number of managers that are listed by name in a message.
@@ -22,8 +21,6 @@ pub struct QuorumStatus {
     behind: Vec<String>,
     /// Whether a manager needs the unlock key when it starts.
     locking: bool,
-    /// Whether other managers may still run the first release.
-    is_first_level: bool,
     trust_mismatch: bool,
     /// Whether this node's agent has a session, which proves that the swarm has a leader.
     is_cut_off: bool,
@@ -51,7 +48,6 @@ impl QuorumStatus {
             silent,
             behind: Vec::new(),
             locking,
-            is_first_level: state.cluster().is_some_and(|cluster| cluster.feature_level == OLDEST),
             trust_mismatch: false,
             is_cut_off: false,
         }
@@ -144,14 +140,13 @@ impl QuorumStatus {
                 behind.join(", ")
             ),
         };
-        let upgrade = if self.is_first_level { format!("{FIRST_RELEASE}; if that is done, ") } else { String::new() };
         let doubt = if self.reachable == 1 && self.managers > 2 {
             "; first run `skep node ls` on another manager, because a new address or a firewall may only cut this one off"
         } else {
             ""
         };
         format!(
-            "{upgrade}start the missing managers again{unlock}, or, if they are gone for good, continue with only this one: `skep swarm init \
+            "start the missing managers again{unlock}, or, if they are gone for good, continue with only this one: `skep swarm init \
              --force-new-cluster`{doubt}{behind}"
         )
     }

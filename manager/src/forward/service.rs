@@ -8,12 +8,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::header::HOST;
 use http::request::Parts;
 use http::{Request, Response, Uri, Version};
-use http_body_util::{BodyExt, Collected, Full, LengthLimitError, Limited};
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use skep_proto::model::NodeRole;
 use skep_proto::model::rights::TASK_HEADER;
+use skep_proto::new_fields::NewFields;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -23,17 +25,17 @@ use tower::{Service, ServiceExt};
 
 use super::body::{AttemptBody, ReplayBody, ResponseRelay, WhileLeading};
 use super::client::{LeaderConnections, SendOutcome};
-use super::error::{ForwardError, stale_leader};
+use super::error::{ForwardError, old_nodes, stale_leader};
 use super::headers::{CALLER, RequestOrigin, declined, refusal};
 use super::policy::{
     CallRoute, LeaderTarget, allows_stale_read, check_caller, is_read_only, is_small, needs_leader,
     needs_linearizable_read, route,
 };
 use super::quorum::QuorumStatus;
-use crate::caller::{Caller, CallerError, CertifiedNode, PeerAddress, has_limited_rights};
+use crate::caller::{Caller, CertifiedNode, PeerAddress};
 use crate::feature;
 use crate::group::Reachability;
-use crate::limits::{JOIN_BYTES_MAX, JOIN_TIME_MAX};
+use crate::limits::{JOIN_BYTES_MAX, JOIN_TIME_MAX, REQUEST_BYTES_MAX};
 use crate::net::{Dialer, RequestHandler};
 use crate::store::{ProposeError, Store};
 use limiter::RequestLimiter;
@@ -161,6 +163,14 @@ async fn serve<S: RequestHandler>(services: S, request: Request<Body>) -> Respon
     services.oneshot(request).await.unwrap_or_else(|never| match never {})
 }
 
+async fn read_whole(body: Body, max: usize) -> Result<Bytes, ForwardError> {
+    match Limited::new(body, max).collect().await {
+        Ok(collected) => Ok(collected.to_bytes()),
+        Err(error) if error.is::<LengthLimitError>() => Err(ForwardError::TooLarge { max }),
+        Err(_) => Err(ForwardError::Broken),
+    }
+}
+
 impl Forwarder {
     async fn answer<S: RequestHandler>(
         &self,
@@ -171,9 +181,6 @@ impl Forwarder {
         // The guard decides on the calls that a node makes for the API socket of a task.
         if !(matches!(caller, Caller::Node(_)) && request.headers().contains_key(TASK_HEADER)) {
             check_caller(caller, request.uri().path())?;
-        }
-        if has_limited_rights(request.headers()) && self.context.store.read().feature_level() < feature::API_RIGHTS {
-            return Err(CallerError::NoLimits.into());
         }
         let origin = RequestOrigin::of(caller, peer, request.headers_mut())?;
         // Store the original caller of a forwarded request. A direct request already has the right
@@ -187,6 +194,7 @@ impl Forwarder {
         }
         if needs_leader(request.uri().path()) {
             let (head, body) = request.into_parts();
+            let body = self.check_fields(head.uri.path(), body).await?;
             // Box the call. Otherwise, each nested future would contain a copy of it.
             let call = Box::new(LeaderCall { forwarder: self, origin, head, body: ReplayBody::new(body) });
             return call.run(services).await;
@@ -201,6 +209,19 @@ impl Forwarder {
         if origin.is_forwarded() { Ok(origin.admit(&self.context.store.read())?) } else { Ok(()) }
     }
 
+    /// Refuses a request with a field that the swarm cannot honour yet. A leader of the last release would ignore it.
+    async fn check_fields(&self, path: &str, body: Body) -> Result<Body, ForwardError> {
+        let Some(fields) = NewFields::of_call(path) else { return Ok(body) };
+        if self.context.store.levels().current.is_none_or(|level| level >= feature::NEWEST) {
+            return Ok(body);
+        }
+        let bytes = read_whole(body, REQUEST_BYTES_MAX).await?;
+        match fields.first_in_request(&bytes) {
+            Some(field) => Err(ForwardError::NewField { field, nodes: old_nodes(&self.context.store.read()) }),
+            None => Ok(Body::new(Full::new(bytes))),
+        }
+    }
+
     /// Reads the whole body of a small request. The request is passed on only after it is complete.
     async fn collect(&self, caller: Caller, body: Body) -> Result<Body, ForwardError> {
         // Managers are exempt from the per-node limit, because they forward requests for many
@@ -213,14 +234,10 @@ impl Forwarder {
         };
         let collecting = async {
             let _permit = if let Some(node) = node { self.limiter.admit(node).await } else { None };
-            Limited::new(body, JOIN_BYTES_MAX).collect().await.map(Collected::to_bytes)
+            read_whole(body, JOIN_BYTES_MAX).await
         };
         let late = |_| ForwardError::Unfinished { limit: JOIN_TIME_MAX };
-        match timeout(JOIN_TIME_MAX, collecting).await.map_err(late)? {
-            Ok(bytes) => Ok(Body::new(Full::new(bytes))),
-            Err(error) if error.is::<LengthLimitError>() => Err(ForwardError::TooLarge { max: JOIN_BYTES_MAX }),
-            Err(_) => Err(ForwardError::Broken),
-        }
+        Ok(Body::new(Full::new(timeout(JOIN_TIME_MAX, collecting).await.map_err(late)??)))
     }
 
     /// Waits until the manager with this Raft id is no longer the known leader.
@@ -269,6 +286,10 @@ impl LeaderCall<'_> {
                 }
                 route => route?,
             };
+            if self.forwarder.context.store.awaits_rise() {
+                self.wait_for_retry(self.forwarder.context.own, deadline, ForwardError::OldLevel).await?;
+                continue;
+            }
             let target = match route {
                 CallRoute::Forward(target) => target,
                 CallRoute::Decline(leader) => return Err(ForwardError::NotLeading { leader }),

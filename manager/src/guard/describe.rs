@@ -9,7 +9,6 @@ use skep_proto::pb::{AuditBatch, AuditKind, AuditRecord, StackChange};
 
 use super::backlog::bounded;
 use super::changes::any_object;
-use crate::feature;
 use crate::store::{Change, State, Transaction};
 
 /// Returns a record with the fields `object`, `stack` and `detail`.
@@ -67,12 +66,12 @@ fn stack_detail(state: &State, change: &StackChange) -> String {
 }
 
 /// Returns the change that records a decision of the leader itself.
-pub(crate) fn leader_record(state: &State, action: &str, transaction: &Transaction) -> Option<Change> {
+pub(crate) fn leader_record(state: &State, action: &str, transaction: &Transaction) -> Change {
     let (at, kind, actor, action) =
         (transaction.at.0, AuditKind::Change.into(), "leader".to_owned(), action.to_owned());
     let record = bounded(AuditRecord { at, kind, actor, action, ..describe(state, &transaction.changes) });
     let batch = AuditBatch { records: vec![record], ..Default::default() };
-    (state.feature_level() >= feature::API_RIGHTS).then(|| Change::Audit(Box::new(batch)))
+    Change::Audit(Box::new(batch))
 }
 
 pub(super) fn hostname(state: &State, id: NodeId) -> String {

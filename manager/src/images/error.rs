@@ -17,8 +17,6 @@ pub enum ClusterImageError {
     NotFound { name: String },
     #[error("remove {name}: a revision of {user} uses it; remove only its tag, or remove {user} first")]
     InUse { name: String, user: String },
-    #[error("store the image: not all managers support that yet; upgrade them first")]
-    Level,
     #[error("store the image: its list of blobs is invalid or has more than {max} entries")]
     Parts { max: usize },
     #[error("store {name} on two nodes: {reason}")]

@@ -9,7 +9,6 @@ use skep_proto::pb::{self, ImageOrigin};
 
 use super::usage::{GRACE, keys_in, keys_of};
 use super::{ClusterImageError, owners};
-use crate::feature;
 use crate::limits::IMAGE_BLOBS_MAX;
 use crate::store::{Change, State};
 
@@ -135,10 +134,6 @@ pub fn set_holders(state: &State, image: &mut pb::ImageContent, mut holders: Vec
 /// moves a pushed tag, because that tag may be all that keeps its image.
 #[must_use]
 pub fn put(state: &State, mut new: pb::ImageContent, id: ObjectId) -> Vec<Change> {
-    if state.feature_level() < feature::IMAGE_OWNERS {
-        new.hosts.extend(new.names.drain(..).map(|name| name.host).find(|host| !host.is_empty()));
-        new.subject.clear();
-    }
     let siblings = selected(state, &pb::ImageSelector { repository: new.repository.clone(), ..Default::default() });
     let is_pushed = |tag: &pb::ImageTag| tag.origin() == ImageOrigin::Push;
     new.tags
@@ -199,9 +194,6 @@ fn newest(old: pb::ImageTag, new: pb::ImageTag) -> pb::ImageTag {
 
 /// Returns the changes that record that another registry has the manifest with this digest.
 pub(super) fn mark_public(state: &State, digest: &str) -> Vec<Change> {
-    if state.feature_level() < feature::IMAGE_OWNERS {
-        return Vec::new();
-    }
     let unmarked = all(state).filter(|(_, it)| it.has_blob(digest) && it.public_digests.iter().all(|it| it != digest));
     unmarked.flat_map(|stored| edit(stored, |image| image.public_digests.push(digest.to_owned()))).collect()
 }

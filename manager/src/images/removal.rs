@@ -7,7 +7,6 @@ use skep_proto::pb;
 
 use super::owners::{self, ImageUser};
 use super::{ClusterImageError, records, usage};
-use crate::feature;
 use crate::store::{Change, ProposeError};
 
 /// The result of a removal.
@@ -79,9 +78,7 @@ pub(super) fn plan(user: ImageUser<'_>, wanted: &pb::ImageSelector) -> Result<Im
 fn without_tag(user: ImageUser<'_>, image: &pb::ImageContent, tag: &str) -> pb::ImageContent {
     let is_meant = |other: &str| tag.is_empty() || other == tag;
     let mut rest = image.clone();
-    if user.state.feature_level() >= feature::IMAGE_OWNERS {
-        records::take_names(user.state, &mut rest, |name| is_meant(&name.tag) && user.covers(&name.stack));
-    }
+    records::take_names(user.state, &mut rest, |name| is_meant(&name.tag) && user.covers(&name.stack));
     rest.tags.retain(|tag, _| !is_meant(tag) || rest.names.iter().any(|name| name.tag == *tag));
     rest
 }

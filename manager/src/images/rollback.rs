@@ -8,7 +8,6 @@ use skep_proto::model::{ContainerSpec, Moment, ObjectId};
 use skep_proto::pb::{self, ImageOrigin};
 
 use super::{owners, records};
-use crate::feature;
 use crate::store::{Change, State};
 
 /// Returns the changes that make the names of a stack's builds mean the images of these containers.
@@ -48,7 +47,7 @@ fn restore_name(state: &State, stack: &str, container: &ContainerSpec, now: Mome
     let name = pb::ImageName {
         tag: reference.tag().to_owned(),
         source: Some(source),
-        is_restored: state.feature_level() >= feature::RESTORED_BUILDS,
+        is_restored: true,
         ..image.names.iter().find(is_own)?.clone()
     };
     let named = pb::ImageContent { tags: [(name.tag.clone(), source)].into(), names: vec![name], ..image.clone() };

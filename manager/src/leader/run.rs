@@ -68,11 +68,20 @@ async fn run_term(
     stop: &CancellationToken,
 ) {
     let token = stop.child_token();
-    let mut loops = start(context, won, &token);
+    let (store, mut loops) = (context.store.in_term(won.term), JoinSet::new());
+    loops.spawn(membership::run::feature_level::run(store.clone(), Arc::clone(&context.consensus), token.clone()));
+    let work = async {
+        tokio::select! {
+            biased;
+            () = store.until_risen() => start(context, won, &token, &mut loops),
+            ended = loops.join_next() => return ended,
+        }
+        loops.join_next().await
+    };
     tokio::select! {
         () = stop.cancelled() => {}
         _ = leadership.wait_for(|now| !now.is_leader || now.term != won.term) => {}
-        ended = loops.join_next() => report(ended),
+        ended = work => report(ended),
     }
     token.cancel();
     for _ in 0..END_WAITS {
@@ -92,18 +101,16 @@ async fn join_all(loops: &mut JoinSet<()>) {
     }
 }
 
-/// Starts all loops, in the order that [`super`] explains. The store accepts their proposals only
+/// Starts the other loops, in the order that [`super`] explains. The store accepts their proposals only
 /// in this term. So a loop that ends late cannot interfere with the loops of the next term.
-fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken) -> JoinSet<()> {
+fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken, loops: &mut JoinSet<()>) {
     let store = context.store.in_term(won.term);
-    let mut loops = JoinSet::new();
     let (serving, stop) = (context.dispatcher.in_term(won), token.clone());
     loops.spawn(async move { serving.run(stop).await });
     loops.spawn(membership::run(store.clone(), Arc::clone(&context.consensus), token.clone()));
     let (dialer, own) = (context.dialer.clone(), context.consensus.own_id());
     loops.spawn(membership::run::former_managers::run(store.clone(), dialer, own, token.clone()));
     loops.spawn(membership::run::remove_unconnected_nodes(store.clone(), token.clone()));
-    loops.spawn(membership::run::feature_level::run(store.clone(), Arc::clone(&context.consensus), token.clone()));
     loops.spawn(ca::run::rotation::run(store.clone(), token.clone()));
     loops.spawn(crate::certificates::run(store.clone(), token.clone()));
     loops.spawn(stack::run::run(store.clone(), token.clone()));
@@ -114,7 +121,6 @@ fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken) ->
     loops.spawn(crate::backups::run(store.clone(), token.clone()));
     loops.spawn(scheduler::run(store.clone(), token.clone()));
     loops.spawn(orchestrator::run(store, token.clone()));
-    loops
 }
 
 /// Logs the panic of a loop. The other loops must not continue without the failed loop, so all

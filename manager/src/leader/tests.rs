@@ -180,7 +180,7 @@ fn leader_raises_the_feature_level_despite_any_interruption() {
     Trial::new("feature level", |bed| membership::run::feature_level::run(bed.store(), bed.consensus(), bed.stop()))
         .given(|world| {
             make_manager(world, 1, NodeRole::Manager);
-            edit_cluster(world, |cluster| cluster.feature_level = crate::feature::OBJECTS);
+            edit_cluster(world, |cluster| cluster.feature_level = crate::feature::OLDEST);
         })
         .run(|bed| bed.store.levels().current == Some(crate::feature::NEWEST));
 }

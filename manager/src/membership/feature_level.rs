@@ -4,26 +4,28 @@ use skep_proto::model::{FeatureLevel, NodeState};
 
 use crate::feature::OLDEST;
 use crate::group::Group;
-use crate::store::{LeaderState, State};
+use crate::store::State;
 
-/// Returns the newest level that every manager supports, if it is higher than the current one.
+/// Returns the newest level that the swarm can honour, if it is higher than the current one.
 ///
 /// Returns `None` while any manager is disconnected, because it may reconnect with an older Skep
-/// version. Managers that are still joining or leaving the Raft group count too.
+/// version. Managers that are still joining or leaving the Raft group count too. A node that is down does not
+/// count, because the scheduler gives it only the tasks that it understands.
 #[must_use]
 pub fn next_level(state: &State, group: &Group) -> Option<FeatureLevel> {
-    let newest = group.members.iter().map(|member| member.newest_level.filter(|_| member.is_reachable));
-    let common = newest.min().flatten()?;
+    let current = state.cluster()?.feature_level;
+    let connected = || group.members.iter().filter(|member| member.is_reachable).filter_map(|it| it.newest_level);
+    // No loop runs below the oldest level, so a lost manager must not hold the swarm there.
+    if current < OLDEST {
+        return connected().min();
+    }
     let has_joined = |raft_id| group.member(raft_id).is_some();
-    let all_have_joined = || state.managers().filter_map(|node| node.manager.as_ref()).all(|m| has_joined(m.raft_id));
-    (common > state.cluster()?.feature_level && all_have_joined()).then_some(common)
-}
-
-/// Returns whether a worker may still run the first release. The level must not rise then, because
-/// that release would ignore the volumes, secrets and networks of a task, and start it without them.
-pub(super) fn waits_for_workers(state: &State, leader_state: &LeaderState) -> bool {
-    let mut workers = state.nodes().filter(|node| node.manager.is_none() && node.status.state != NodeState::Down);
-    state.feature_level() == OLDEST && workers.any(|node| !leader_state.upgraded_agents.contains(&node.id))
+    let all_have_joined = state.managers().filter_map(|node| node.manager.as_ref()).all(|m| has_joined(m.raft_id));
+    if connected().count() < group.members.len() || !all_have_joined {
+        return None;
+    }
+    let workers = state.nodes().filter(|node| node.manager.is_none() && node.status.state != NodeState::Down);
+    connected().chain(workers.map(|node| node.description.protocol())).min().filter(|common| *common > current)
 }
 
 #[cfg(test)]
@@ -59,33 +61,36 @@ mod tests {
     #[test]
     fn feature_level_is_raised_when_all_managers_support_it() {
         let all = |newest: [u32; 3]| (1..).zip(newest).map(|(id, newest)| member(id, true, Some(newest))).collect();
-        assert_eq!(next(1, all([2, 2, 2])), Some(2));
-        assert_eq!(next(1, all([2, 1, 2])), None, "an old manager is left");
-        assert_eq!(next(2, all([2, 2, 2])), None, "the level is already in force");
-        assert_eq!(next(1, all([3, 4, 3])), Some(3), "levels can be skipped");
+        assert_eq!(next(7, all([8, 8, 8])), Some(8));
+        assert_eq!(next(7, all([8, 7, 8])), None, "an old manager is left");
+        assert_eq!(next(8, all([8, 8, 8])), None, "the level is already in force");
     }
 
     #[test]
-    fn first_level_stays_until_each_worker_is_upgraded_or_down() {
-        let waits = |level, worker, is_upgraded: bool| {
-            let mut world = World { state: state(level, 2), ..World::new(0) };
-            world.edit_node(2, |node| (node.manager, node.status.state) = (None, worker));
-            let mut leader_state = LeaderState::default();
-            leader_state.upgraded_agents.extend(is_upgraded.then(|| crate::fixture::node_id(2)));
-            waits_for_workers(&world.state, &leader_state)
-        };
-        assert!(waits(1, NodeState::Ready, false));
-        assert!(!waits(1, NodeState::Ready, true));
-        assert!(!waits(1, NodeState::Down, false));
-        assert!(!waits(3, NodeState::Ready, false), "later releases do not wait for workers");
+    fn level_stays_until_each_worker_is_upgraded_or_down() {
+        for (version, worker, expected) in [
+            ("0.4.0", NodeState::Ready, None),
+            ("0.4.0", NodeState::Unknown, None),
+            ("0.3.0", NodeState::Ready, None),
+            ("0.4.0", NodeState::Down, Some(FeatureLevel(8))),
+            ("0.5.0", NodeState::Ready, Some(FeatureLevel(8))),
+        ] {
+            let mut world = World { state: state(7, 2), ..World::new(0) };
+            world.edit_node(2, |node| {
+                (node.manager, node.status.state, node.description.engine_version) = (None, worker, version.to_owned());
+            });
+            let group = Group { members: vec![member(1, true, Some(8))], ..Group::default() };
+            assert_eq!(next_level(&world.state, &group), expected, "{version}, {worker:?}");
+        }
     }
 
     #[test]
-    fn feature_level_is_not_raised_while_a_manager_is_disconnected() {
-        let two = [member(1, true, Some(2)), member(2, true, Some(2))];
-        assert_eq!(next(1, two.to_vec()), None, "the third manager has not joined the group yet");
-        for third in [member(3, false, Some(2)), member(3, true, None)] {
-            assert_eq!(next(1, two.iter().cloned().chain([third]).collect()), None);
+    fn disconnected_manager_holds_only_a_level_at_which_the_swarm_works() {
+        let two = [member(1, true, Some(8)), member(2, true, Some(8))];
+        assert_eq!(next(7, two.to_vec()), None, "the third manager has not joined the group yet");
+        for third in [member(3, false, Some(8)), member(3, true, None)] {
+            let all: Vec<_> = two.iter().cloned().chain([third]).collect();
+            assert_eq!([7, 3].map(|level| next(level, all.clone())), [None, Some(8)]);
         }
     }
 }

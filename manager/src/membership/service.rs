@@ -215,13 +215,6 @@ impl Membership for MembershipService {
         Ok(Response::new(pb::RaftMembershipReply { proof: proof(&self.store, claim), ..reply }))
     }
 
-    async fn get_seat(
-        &self,
-        request: Request<pb::RaftMembershipRequest>,
-    ) -> Result<Response<pb::RaftMembershipReply>, Status> {
-        self.get_raft_membership(request).await
-    }
-
     /// Returns this manager's identity and epoch. A manager that has not joined yet has no node
     /// list against which to check the caller. Such a manager answers any caller whose certificate
     /// is signed by the cluster's root CA.
@@ -242,7 +235,6 @@ impl Membership for MembershipService {
             election_ms: spec.raft_election_ms,
             epoch: epoch.map(|epoch| epoch.0),
             levels: Some(self.store.levels().into()),
-            dialect: crate::feature::DIALECT,
             proof: if needs_proof { proof(&self.store, Claim::ClusterEpoch) } else { String::new() },
         }))
     }

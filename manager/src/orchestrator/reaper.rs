@@ -29,7 +29,7 @@ pub(super) fn remove_service(view: &PlannerView<'_>, draft: &mut PlanDraft) {
             return;
         }
         let tasks = SlotTasks { slot, all };
-        if keeps_for_image_claim(view, &tasks, draft) || slot::remove_tasks(&tasks, draft) {
+        if keeps_for_first_claim(view, &tasks, draft) || slot::remove_tasks(&tasks, draft) {
             continue;
         }
         let lost = tasks.all.iter().filter(is_lost);
@@ -42,7 +42,7 @@ pub(super) fn remove_service(view: &PlannerView<'_>, draft: &mut PlanDraft) {
 
 /// Removes a slot after a scale-down.
 pub(super) fn remove_slot(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) {
-    if !keeps_for_image_claim(view, tasks, draft) {
+    if !keeps_for_first_claim(view, tasks, draft) {
         slot::remove_tasks(tasks, draft);
     }
 }
@@ -55,13 +55,12 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
     if tasks.all.len() == 1 && tasks.all[0].is_live() {
         return;
     }
-    if keeps_for_image_claim(view, tasks, draft) {
+    if keeps_for_first_claim(view, tasks, draft) {
         return;
     }
     let is_needed = |task: &Task| {
         monitor::is_fallback(view, tasks, task)
             || displaced::needs(view, tasks, task)
-            || records_volume_node(view, tasks, task)
             || awaits_claim(view, tasks, task)
     };
     let is_past = |task: &&Task| is_over(task) && !is_needed(task);
@@ -72,17 +71,6 @@ pub(super) fn reap(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Pl
     draft.add_atomic(gone, || format!("{:?} has old tasks to delete", tasks.slot));
 }
 
-/// Returns whether this task is the only record of which node holds the slot's volumes. Normally
-/// the service object records that node. But after a cancelled move, the service object names the
-/// wrong node until the slot's next task is assigned. After an upgrade, it may name none.
-fn records_volume_node(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
-    task.desired != DesiredState::Remove
-        && task.status.running_since.is_some()
-        && view.revision(task).is_some_and(|revision| crate::store::is_tied_to_data(view.service, revision))
-        && view.state.volume_node(view.service, tasks.slot) != task.node
-        && tasks.head().is_some_and(|next| next.node.is_none() && next.replaces == Some(task.id))
-}
-
 /// Returns whether the leader may still derive a claim from this task, which decides the node of the next one.
 fn awaits_claim(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> bool {
     let is_open = |next: &Task| next.node.is_none() || (next.is_move && next.desired == DesiredState::Ready);
@@ -90,12 +78,12 @@ fn awaits_claim(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, task: &Task) -> b
     tasks.head().is_some_and(is_open) && view.state.unbound_copy(task).is_some_and(|copy| copy.has_files && has_run)
 }
 
-/// Returns whether the tasks of a slot must stay, because only they lead to the files in a volume of their image.
-fn keeps_for_image_claim(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
+/// Returns whether the tasks of a slot must stay, because only they lead to its files.
+fn keeps_for_first_claim(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut PlanDraft) -> bool {
     /// A new claim does not wake the orchestrator.
     const CHECK_EVERY: Duration = Duration::from_millis(50);
     let has_writer = tasks.wanted().any(Task::holds_resources);
-    let waits = !has_writer && view.state.awaits_image_claim(view.service, &tasks.all);
+    let waits = !has_writer && view.state.awaits_first_claim(view.service, &tasks.all);
     if waits {
         draft.wake_at(view.now + CHECK_EVERY);
     }

@@ -144,12 +144,6 @@ fn surplus_slots(
         let is_numbered =
             view.service.spec.task.has_slot_data() || slots.iter().flat_map(SlotTasks::wanted).any(has_volume);
         let mut ordered = if is_numbered { occupied } else { scale_down_order(slots, occupied) };
-        // A service that had one replica before keeps the task on its original data.
-        let home = view.state.volume_node(view.service, Slot::Replica(1)).or(view.service.placement_status.last_node);
-        if home.is_some() && !view.service.spec.task.has_slot_data() {
-            let first = ordered.iter().position(|&index| only_node(&slots[index]) == home).unwrap_or(0);
-            ordered[..=first].rotate_right(1);
-        }
         let ages: BTreeMap<Slot, usize> = view.state.slots_by_data_age(view.service).into_iter().zip(0..).collect();
         ordered.sort_by_key(|&index| ages.get(&slots[index].slot).copied().unwrap_or(usize::MAX));
         ended.extend(ordered.split_off(replicas));

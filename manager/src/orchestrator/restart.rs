@@ -19,7 +19,6 @@ use skep_proto::model::{Moment, RestartCondition, RestartPolicy, SlotFailures, T
 
 use super::plan::SuccessorOptions;
 use super::view::PlannerView;
-use crate::feature;
 
 /// The decision about a task that ended.
 #[derive(Debug)]
@@ -77,7 +76,7 @@ pub(super) fn has_new_chance(view: &PlannerView<'_>, head: &Task, ended: &Task) 
 /// Returns the slot's failure counts after this task has ended by itself.
 fn failures_after(view: &PlannerView<'_>, task: &Task) -> SlotFailures {
     let earlier = carried_failures(view, task);
-    let counts = task.status.state != TaskState::Complete && view.state.feature_level() >= feature::WORKLOADS;
+    let counts = task.status.state != TaskState::Complete;
     SlotFailures { in_a_row: if counts { earlier.in_a_row.saturating_add(1) } else { 0 }, ..earlier }
 }
 

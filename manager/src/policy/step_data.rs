@@ -9,7 +9,6 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Moment, Service};
 use skep_proto::pb::{self, DependencyCondition, SnapshotCause, StackState};
 
-use crate::feature;
 use crate::store::State;
 
 /// A restore waits this long for its safety snapshot, and then goes on without it. A job does so if the snapshot
@@ -45,7 +44,7 @@ impl State {
     /// Returns the snapshots for which the tasks of a job must wait at the time `now`, if any.
     pub(crate) fn snapshot_wait(&self, service: &Service, now: Moment) -> Option<SnapshotWait<'_>> {
         let run = service.job_status.as_ref()?.runs.last().filter(|run| run.is_active())?;
-        let stack = stack_of(&service.spec.labels).filter(|_| self.feature_level() >= feature::UNDO)?;
+        let stack = stack_of(&service.spec.labels)?;
         let revision = self.stack(stack)?.1.revisions.last()?;
         let name = service.spec.name.as_str();
         let awaits = |it: &pb::Dependency| it.service == name && it.condition() == DependencyCondition::Completed;

@@ -142,7 +142,8 @@ impl LocalMember {
     /// they see the unknown change.
     fn refusal_by_level(&self, proposal: &Proposal) -> Option<Refusal> {
         let changes = proposal.transactions.iter().flat_map(|transaction| &transaction.changes);
-        let level = self.store.read().feature_level();
+        // The first transaction creates the cluster with its level.
+        let level = self.store.levels().current?;
         changes.filter_map(|change| change.missing_level(level)).max().map(|needed| Refusal::Level { needed, level })
     }
 

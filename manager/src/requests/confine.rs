@@ -11,7 +11,6 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::{ApiRights, ApiRole, ServiceSpec};
 use skep_proto::pb;
 
-use crate::feature;
 use crate::store::State;
 
 /// Returns the mark of a stack, if it is confined.
@@ -49,10 +48,6 @@ pub(crate) fn mark(
         container.labels.retain(|key, _| ![CONFINE_LABEL, REACH_LABEL, USERNS_LABEL].contains(&key.as_str()));
         return Ok(None);
     };
-    if state.feature_level() < feature::CONFINEMENT {
-        let rule = "confinement needs version 0.4 on all managers; upgrade them";
-        return Err(ConvertError::Form { field: "a confined service", value: spec.name.clone(), rule });
-    }
     mark.write(&mut container.labels);
     if drops_label {
         return Ok(Some(

@@ -14,7 +14,6 @@ use skep_proto::model::{DesiredState, Moment, MovePhase, NodeId, NodeState, Serv
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind, BackupJobPhase};
 
-use crate::feature;
 use crate::store::{Change, State};
 
 /// A change that gives other data to some slots.
@@ -148,15 +147,13 @@ impl<'a> Handover<'a> {
             desired: DesiredState::Shutdown,
         };
         let mut changes: Vec<Change> = live.iter().map(stop).collect();
-        if state.feature_level() >= feature::HANDOVERS {
-            let names = live.iter().filter_map(|task| Some(slot_name(state.service(task.service)?, task.slot)));
-            let all: BTreeSet<String> = names.chain(self.stopped_slots().iter().cloned()).collect();
-            let stopped_slots = all.into_iter().collect();
-            changes.push(match self {
-                Self::Move(it) => Change::SetVolumeMove(Box::new(VolumeMove { stopped_slots, ..it.clone() })),
-                Self::Restore(job) => Change::put_backup(Record::Job(pb::BackupJob { stopped_slots, ..job.clone() })),
-            });
-        }
+        let names = live.iter().filter_map(|task| Some(slot_name(state.service(task.service)?, task.slot)));
+        let all: BTreeSet<String> = names.chain(self.stopped_slots().iter().cloned()).collect();
+        let stopped_slots = all.into_iter().collect();
+        changes.push(match self {
+            Self::Move(it) => Change::SetVolumeMove(Box::new(VolumeMove { stopped_slots, ..it.clone() })),
+            Self::Restore(job) => Change::put_backup(Record::Job(pb::BackupJob { stopped_slots, ..job.clone() })),
+        });
         changes
     }
 }

@@ -11,7 +11,6 @@ use skep_proto::model::network::network_container;
 use skep_proto::model::{NetworkAttachment, ObjectId, ObjectKind, PortConfig, Protocol, PublishMode, ServiceSpec};
 
 use super::{ApiError, lookup};
-use crate::feature;
 use crate::store::{Refusal, State, is_ready};
 
 /// Replaces the network names in a spec with network ids. Also checks the networks and ports.
@@ -95,7 +94,7 @@ fn broken_port_rule(state: &State, spec: &ServiceSpec, port: &PortConfig) -> Opt
         }
         () if is_host_mode && port.local_only => "a port in host mode never leads to other nodes; omit the scope",
         () if port.bind_address.is_some_and(|address| address.is_multicast()) => "a node has no multicast address",
-        () if !is_host_mode && state.feature_level() >= feature::WORKLOADS && state.ingress_network().is_none() => {
+        () if !is_host_mode && state.ingress_network().is_none() => {
             "the swarm has no ingress network; create one with 'skep network create --driver overlay --ingress ingress'"
         }
         () if is_used_by_swarm(state, port) => "the nodes of the swarm use it themselves; use another port",

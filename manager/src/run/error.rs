@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::ca::CaError;
-use crate::feature::{FIRST_RELEASE, IncompatibleLevels, UnsupportedLevel};
+use crate::feature::{IncompatibleLevels, UnsupportedLevel};
 use crate::net::NetError;
 use crate::raft::RaftError;
 use crate::store::ProposeError;
@@ -32,9 +32,6 @@ pub enum ManagerError {
     /// This Skep version does not support the feature level of the cluster that it tries to join.
     #[error("join as a manager")]
     Levels(#[source] IncompatibleLevels),
-    /// The managers of the cluster that this manager tries to join run the first release.
-    #[error("join as a manager: {FIRST_RELEASE}")]
-    FirstRelease,
     /// This version of Skep does not support the feature level of the backup.
     #[error("use the backup")]
     Level(#[source] UnsupportedLevel),

@@ -134,9 +134,6 @@ pub(super) async fn raft_options(config: &ManagerConfig) -> Result<RaftOptions, 
             Some((reply.levels, raft_timing(reply.heartbeat_ms, reply.election_ms).ok()?))
         };
         if let Ok(Some((levels, timing))) = tokio::time::timeout(OPTIONS_TIME_MAX, probing).await {
-            if levels.is_none() {
-                return Err(ManagerError::FirstRelease);
-            }
             let own = ManagerLevels { current: None, newest: config.newest_level };
             check_peer(own, ManagerLevels::from(levels)).map_err(ManagerError::Levels)?;
             return Ok(timing.into());

@@ -85,7 +85,10 @@ impl Manager {
             epoch,
             newest_level,
         };
-        Ok((Self::open(config).await?, identity))
+        let manager = Self::open(config).await?;
+        // The caller goes on to write. If this takes longer, its first write says why.
+        drop(tokio::time::timeout(LOCK_TIME_MAX, manager.store().until_risen()).await);
+        Ok((manager, identity))
     }
 
     /// Turns a restored state into that of a separate swarm, which cannot disturb the original. Returns the

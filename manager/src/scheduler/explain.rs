@@ -13,7 +13,7 @@ const NAMED_MAX: usize = 3;
 
 /// The message texts for each filter: the text before the node count, the text after it, and a hint
 /// for the user.
-const FILTERS: [(&str, &str, &str); 8] = [
+const FILTERS: [(&str, &str, &str); 9] = [
     ("", " not available for new tasks", "make a node available"),
     ("scheduling constraints not satisfied on ", "", "change the constraints or the labels of a node"),
     ("unsupported platform on ", "", "add a node with the platform"),
@@ -22,6 +22,7 @@ const FILTERS: [(&str, &str, &str); 8] = [
     ("host-mode port already in use on ", "", "use another port or add a node"),
     ("max replicas per node limit reached on ", "", "raise the limit or add a node"),
     ("data missing on ", "", "provide the volume or path there, or see `skep volume ls --cluster`"),
+    ("Skep is too old on ", "", "run `skep swarm upgrade`"),
 ];
 
 fn filter_of(rejection: Rejection<'_>) -> usize {
@@ -34,6 +35,7 @@ fn filter_of(rejection: Rejection<'_>) -> usize {
         Rejection::Port => 5,
         Rejection::Replicas(_) => 6,
         Rejection::Data => 7,
+        Rejection::Version => 8,
     }
 }
 
@@ -75,6 +77,7 @@ fn detail(need: &TaskRequirements<'_>, nodes: &NodeSet<'_>, index: usize, reject
         }
         Rejection::Constraint(constraint) => format!("does not satisfy {constraint}"),
         Rejection::Platform => format!("is {}", candidate.node.description.platform),
+        Rejection::Version => format!("runs {}", candidate.node.description.engine_version),
         Rejection::Data => {
             let source = need.data.lacking(candidate.node).unwrap_or_default();
             let what = match candidate.node.description.data.kind(source) {

@@ -1,10 +1,12 @@
 //! Checks how many tasks of a group fit on a node.
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
-use skep_proto::model::{Constraint, GenericResource, Placement, Revision, Service};
+use skep_proto::model::{Constraint, GenericResource, Node, Placement, Revision, Service};
 
 use super::node_set::{NodeSet, Resource, demand};
+use crate::feature::{NEWEST, OLDEST};
 use crate::store::{DataNeeds, DataView, ResolvedAffinity, State};
 
 /// The requirements that a node must meet to run a task of a group.
@@ -28,6 +30,7 @@ pub(super) struct TaskRequirements<'a> {
     pub(super) copies: BTreeSet<usize>,
     /// The constraint that keeps a confined task from the nodes that would confine it less.
     pub(super) confinement: Option<&'a Constraint>,
+    has_new_fields: OnceCell<bool>,
 }
 
 /// The reason why a node cannot run a task. The variants are listed in the order of the checks, and
@@ -41,6 +44,8 @@ pub(super) enum Rejection<'a> {
     Constraint(&'a Constraint),
     /// The node has a different platform than the task needs.
     Platform,
+    /// The node runs a version that would ignore a part of the spec.
+    Version,
     /// The node lacks a volume or a host path.
     Data,
     /// The node does not satisfy this affinity.
@@ -74,6 +79,7 @@ impl<'a> TaskRequirements<'a> {
         }
         Self {
             confinement: state.confinement(&revision.task, data.tied_node()),
+            has_new_fields: OnceCell::new(),
             data,
             copies,
             nano_cpus: reserved.nano_cpus,
@@ -116,11 +122,22 @@ impl<'a> TaskRequirements<'a> {
         if !self.placement.allows_platform(candidate.node) {
             return Err(Rejection::Platform);
         }
+        if !self.is_understood_by(candidate.node) {
+            return Err(Rejection::Version);
+        }
         if self.data.lacking(candidate.node).is_some() {
             return Err(Rejection::Data);
         }
         let broken = self.broken_affinities(nodes, index).find(|rule| !rule.is_soft);
         broken.map_or(Ok(()), |rule| Err(Rejection::Neighbor(rule)))
+    }
+
+    /// Returns whether a node knows all settings of the tasks. A node that was down can return with an older version.
+    fn is_understood_by(&self, node: &Node) -> bool {
+        match node.description.protocol() {
+            protocol if protocol >= NEWEST => true,
+            protocol => protocol >= OLDEST && !*self.has_new_fields.get_or_init(|| self.revision.has_new_fields()),
+        }
     }
 
     fn broken_affinities(&self, nodes: &NodeSet<'_>, index: usize) -> impl Iterator<Item = ResolvedAffinity<'a>> {

@@ -211,7 +211,7 @@ fn handle_failure(
         return StackAdvance::default();
     }
     let mut rollback = restore(draft, target, now, outcome(StackState::RolledBack, &message));
-    rollback.sign(state, "leader");
+    rollback.sign("leader");
     match rollback.plan.problems.first() {
         Some(problem) => StackAdvance::of(fail(object, stack, without_rollback(&message, &problem.message))),
         None => StackAdvance { cleanup: Vec::new(), changes: rollback.changes, failure: Some(message) },

@@ -16,7 +16,6 @@ use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_
 use super::objects::{KINDS, ObjectNames};
 use super::progress::stored_progress;
 use crate::data::together::choose_copies;
-use crate::feature;
 use crate::images::records;
 use crate::limits::STACK_PARTS_MAX;
 use crate::policy::sleep_time;
@@ -54,7 +53,7 @@ pub fn deploy(
     }
     let refusal = |problem| ApiError::Stack { action: "deploy", name: spec.name.clone(), problem };
     check(spec).and_then(|()| draft.check_spelling()).map_err(refusal)?;
-    let mut revision = new_revision(state, request, now).map_err(refusal)?;
+    let mut revision = new_revision(request, now).map_err(refusal)?;
     draft.rollout.rolls_back = !request.no_rollback;
     draft.rollout.is_unjudged = request.no_judge;
     let names = draft.put_objects(&spec.objects);
@@ -98,21 +97,16 @@ pub fn deploy(
 }
 
 /// Returns a revision with the message and the commit of a request.
-fn new_revision(state: &State, request: &pb::DeployStackRequest, now: Moment) -> Result<pb::StackRevision, String> {
-    let mut revision = pb::StackRevision { created_at: now.0, ..Default::default() };
+fn new_revision(request: &pb::DeployStackRequest, now: Moment) -> Result<pb::StackRevision, String> {
     if request.note.len() + request.commit.len() > NOTE_BYTES_MAX {
         return Err(format!("its message has more than {} KiB; shorten it", NOTE_BYTES_MAX >> 10));
     }
-    if request.no_judge && state.feature_level() < feature::UNJUDGED_DEPLOYS {
-        return Err("--no-judge needs all managers upgraded; until then, write `judge: false` in the route".to_owned());
-    }
-    if state.feature_level() >= feature::ORDERED_RELEASES {
-        revision.note.clone_from(&request.note);
-        revision.commit.clone_from(&request.commit);
-    } else if !request.note.is_empty() {
-        return Err("the history stores no message until all managers are upgraded; leave it out".to_owned());
-    }
-    Ok(revision)
+    Ok(pb::StackRevision {
+        created_at: now.0,
+        note: request.note.clone(),
+        commit: request.commit.clone(),
+        ..Default::default()
+    })
 }
 
 fn requested_dependencies(request: &pb::StackSpec) -> Vec<pb::ServiceDependencies> {

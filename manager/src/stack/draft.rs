@@ -15,7 +15,6 @@ use super::order::changed_service;
 use super::progress::pause_notice;
 use super::revision::with_specs;
 use super::volumes::changed_volumes;
-use crate::feature;
 use crate::requests::network::refused_port;
 use crate::requests::service_progress::spec_warnings;
 use crate::store::{Change, FileError, NetworkRefusal, Refusal, State};
@@ -33,10 +32,9 @@ pub struct StackTransaction {
 }
 
 impl StackTransaction {
-    /// Names the author of the new revision, if the feature level can store it.
-    pub(crate) fn sign(&mut self, state: &State, author: &str) {
-        if state.feature_level() >= feature::ORDERED_RELEASES
-            && let Some(Change::ChangeStack { change, .. }) = self.changes.last_mut()
+    /// Names the author of the new revision.
+    pub(crate) fn sign(&mut self, author: &str) {
+        if let Some(Change::ChangeStack { change, .. }) = self.changes.last_mut()
             && let Some(revision) = change.added.last_mut()
         {
             author.clone_into(&mut revision.author);
@@ -382,16 +380,12 @@ impl<'a> StackDraft<'a> {
         let kept = self.wanted.values().filter(|(_, spec)| counts(spec));
         let kept: BTreeSet<Vec<u8>> = kept.map(|(id, _)| id.to_bytes()).collect();
         self.rollout.watched = kept.into_iter().filter(|id| self.rollout.watched.contains(id)).collect();
-        let (removed_volumes, restored_volumes) = self.volume_nodes();
         let mut own = pb::StackRevision {
             summary: self.summary(),
-            removed_volumes,
+            orphans,
             ..with_specs(revision, self.wanted.values().map(|(_, spec)| spec))
         };
         own.objects.extend(self.route_secrets().into_iter().map(|id| id.to_bytes()));
-        if self.state.feature_level() >= feature::RELEASE_RECORDS {
-            own.orphans = orphans;
-        }
         let mut added: Vec<pb::StackRevision> = self.found(Moment(own.created_at)).into_iter().chain([own]).collect();
         for revision in &mut added {
             self.plan.revision += 1;
@@ -403,8 +397,7 @@ impl<'a> StackDraft<'a> {
             outcome: ended.or_else(|| outcome(StackState::Replaced, "").filter(|_| is_unfinished)),
             added,
             rollout: Some(self.rollout.clone()),
-            restored_volumes,
-            restored: None,
+            ..Default::default()
         };
         self.object_change(change)
     }

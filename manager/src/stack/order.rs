@@ -10,7 +10,6 @@ use skep_proto::model::{PortConfig, RunState, Service, ServiceId, ServiceSpec, U
 use skep_proto::pb::{self, DependencyCondition, StackAction, StackOrigin};
 
 use super::draft::{StackDraft, Stage};
-use crate::feature;
 use crate::requests::steps::{current_run, step_names};
 use crate::store::Change;
 
@@ -126,8 +125,7 @@ impl StackDraft<'_> {
         changing: &BTreeSet<String>,
         steps: &BTreeSet<&str>,
     ) -> Vec<pb::Dependency> {
-        let can_wait = self.state.feature_level() >= feature::ORDERED_RELEASES && !live.spec.mode.is_job();
-        if !can_wait {
+        if live.spec.mode.is_job() {
             return Vec::new();
         }
         let earlier = self.history().into_iter().flat_map(|stack| &stack.revisions).flat_map(|it| &it.dependencies);

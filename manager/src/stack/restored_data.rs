@@ -87,7 +87,7 @@ fn revision(mut draft: StackDraft<'_>, steps: &BTreeSet<&str>, now: Moment) -> S
     }
     let revision = pb::StackRevision { created_at: now.0, dependencies: graph.to_vec(), ..Default::default() };
     let mut transaction = draft.finish(revision, None);
-    transaction.sign(state, "restore");
+    transaction.sign("restore");
     transaction
 }
 

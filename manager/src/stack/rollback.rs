@@ -8,7 +8,6 @@ use super::draft::{StackDraft, StackTransaction, keep_scaled_replicas};
 use super::objects::used_by;
 use super::revision::without_counters;
 use crate::data::review::{SpecChange, SpecOrigin};
-use crate::feature;
 use crate::images::records::lost_image;
 use crate::requests::ApiError;
 use crate::requests::confine::stack_mark;
@@ -164,9 +163,7 @@ pub(super) fn mark_as_rollback(state: &State, changes: &mut [Change], after_fail
         }
         use_rollback_settings(state, change);
     }
-    if state.feature_level() >= feature::ORDERED_RELEASES
-        && let Some(Change::ChangeStack { change, .. }) = changes.last_mut()
-    {
+    if let Some(Change::ChangeStack { change, .. }) = changes.last_mut() {
         change.restored = Some(pb::RestoredServices { services, after_failure });
     }
 }

@@ -158,7 +158,7 @@ async fn propose(store: &Store, stack: (&str, u64), step: StackAdvance) -> Resul
     if step.failure.is_some() || transaction.changes.len() > 1 {
         let action = if step.failure.is_some() { "RollbackStack" } else { "ContinueStack" };
         let record = leader_record(&store.read(), action, &transaction);
-        transaction.changes.extend(record);
+        transaction.changes.push(record);
     }
     match (store.propose(transaction).await, step.failure) {
         (Ok(_), failure) => {

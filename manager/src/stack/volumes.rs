@@ -1,40 +1,19 @@
-//! Keeps the slots of a service with their volumes when a stack removes the service and creates it
-//! again, for example in the rollback of a deploy that has pruned it.
-//!
-//! A service knows which node has the volumes of each slot. A revision that removes the service
-//! stores these nodes. A later revision that creates the service copies them to the new service.
-//! That revision stores an empty list, because the nodes may change from then on.
-//!
-//! This module also adds the problems and notices about data to a plan.
+//! Adds the problems and notices about data to a plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::mount::VolumeOptions;
 use skep_proto::model::stack::DATA_STEP;
-use skep_proto::model::{MountKind, Service, ServiceSpec, Slot};
+use skep_proto::model::{MountKind, ServiceSpec};
 use skep_proto::pb;
 
 use super::draft::{StackDraft, Stage};
 use crate::backups::{KeepPlan, plan_notices};
 use crate::data::review::{DataReview, SpecChange, SpecOrigin, review};
 use crate::data::warnings::data_warnings;
-use crate::store::{Change, State};
+use crate::store::Change;
 
 impl StackDraft<'_> {
-    /// Returns the volume nodes that the new revision must store, and the volume nodes of the
-    /// services that this draft creates.
-    pub(super) fn volume_nodes(&self) -> (Vec<pb::ServiceVolumes>, Vec<pb::ServiceVolumes>) {
-        let is_removed = |key: &str, live: &Service| self.wanted.get(key).is_none_or(|(id, _)| *id != live.id);
-        let removed = self.live.iter().filter(|(key, live)| is_removed(key, live));
-        let mut stored: Vec<_> = removed.filter_map(|(_, live)| volumes_of(self.state, live)).collect();
-        let restored = self.restored_volumes(&stored);
-        for volumes in &restored {
-            stored.retain(|other| other.service != volumes.service);
-            stored.push(pb::ServiceVolumes { service: volumes.service.clone(), nodes: Vec::new() });
-        }
-        (stored, restored)
-    }
-
     /// Reviews what the files do to data. `specs` are those of the files.
     pub(super) fn check_data(&mut self, specs: &[ServiceSpec], request: &pb::DeployStackRequest) {
         let declared: BTreeSet<String> = specs.iter().map(|spec| spec.name.folded()).collect();
@@ -112,15 +91,6 @@ impl StackDraft<'_> {
             self.notice_once(service, text, *is_due);
         }
     }
-
-    fn restored_volumes(&self, removed: &[pb::ServiceVolumes]) -> Vec<pb::ServiceVolumes> {
-        let revisions = self.history().map_or(&[][..], |stack| &stack.revisions);
-        let known = || removed.iter().chain(revisions.iter().rev().flat_map(|revision| &revision.removed_volumes));
-        let wanted = self.wanted.values();
-        let created = wanted.filter(|(id, spec)| self.state.service(*id).is_none() && spec.task.has_slot_data());
-        let named = created.filter_map(|(_, spec)| known().find(|volumes| volumes.service == spec.name.as_str()));
-        named.filter(|volumes| !volumes.nodes.is_empty()).cloned().collect()
-    }
 }
 
 /// Returns a notice for each named volume whose definition differs between two specs of a service.
@@ -143,13 +113,4 @@ fn named_volumes(spec: &ServiceSpec) -> BTreeMap<&str, &VolumeOptions> {
         _ => None,
     });
     volumes.collect()
-}
-
-fn volumes_of(state: &State, service: &Service) -> Option<pb::ServiceVolumes> {
-    let mut nodes = pb::PlacementStatus::from(&service.placement_status).volume_nodes;
-    nodes.retain_mut(|found| {
-        let node = state.data_node(service, Slot::Replica(found.slot));
-        node.inspect(|node| found.node = node.to_bytes()).is_some()
-    });
-    (!nodes.is_empty()).then(|| pb::ServiceVolumes { service: service.spec.name.to_string(), nodes })
 }

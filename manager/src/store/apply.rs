@@ -151,10 +151,6 @@ impl<'a> ApplyContext<'a> {
 
     #[expect(clippy::too_many_lines, reason = "one table, with an arm for each kind of change")]
     fn apply_change(&mut self, change: Change) -> Result<(), Refusal> {
-        let (needed, level) = (change.first_level(), self.state.feature_level());
-        if needed > level {
-            return Err(Refusal::Level { needed, level });
-        }
         match change {
             Change::PutCluster(cluster) => self.put_cluster(*cluster),
             Change::UseToken(token) => self.use_token(&token.0),

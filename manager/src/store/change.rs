@@ -3,11 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use prost::Message;
 use skep_proto::model::{
     ApiToken, ApiTokenId, Cluster, DesiredState, FeatureLevel, JobStatus, Mode, Moment, MoveStatus, Node,
     NodeDescription, NodeId, NodeSpec, NodeStatus, ObjectId, ObjectSpec, PortConfig, ServiceId, ServiceSpec, Task,
     TaskId, TaskStatus, TokenText, UpdateStatus, VolumeMove,
 };
+use skep_proto::new_fields::NewFields;
+use skep_proto::pb;
 
 use super::State;
 use crate::feature;
@@ -132,7 +135,7 @@ pub enum Change {
     /// Removes an API token, if it exists.
     RemoveApiToken(ApiTokenId),
     /// Makes a new token a rule for logins.
-    SetLoginRule(Box<skep_proto::pb::StoredLoginRule>),
+    SetLoginRule(Box<pb::StoredLoginRule>),
     /// Adds a login to the rule with this id, and removes the expired logins.
     AddLogin {
         /// The token of the rule.
@@ -143,17 +146,17 @@ pub enum Change {
     /// Replaces the state of the notifications.
     SetNotify(super::rule::notify::NotifyRecord),
     /// Stores, replaces or ends the pause of a host or a stack.
-    SetRoutePause(Box<skep_proto::pb::RoutePause>),
+    SetRoutePause(Box<pb::RoutePause>),
     /// Stores, replaces or removes the follower of a branch.
-    SetFollower(Box<skep_proto::pb::Follower>),
+    SetFollower(Box<pb::Follower>),
     /// Stores or removes a fact about a release.
-    SetReleaseRecord(Box<skep_proto::pb::ReleaseRecord>),
+    SetReleaseRecord(Box<pb::ReleaseRecord>),
     /// Stores or forgets a service that a user has removed from its stack.
-    SetFormerService(Box<skep_proto::pb::FormerService>),
+    SetFormerService(Box<pb::FormerService>),
     /// Stores the unwritten volumes of a node that does not report them.
     SetInspectedVolumes(NodeId, Vec<String>),
     /// Adds records to the audit log. It must be the last change of its transaction.
-    Audit(Box<skep_proto::pb::AuditBatch>),
+    Audit(Box<pb::AuditBatch>),
     /// Creates a node if `meta.version` is 0. Replaces it otherwise.
     PutNode(Box<Node>),
     /// Sets the spec of a node.
@@ -348,13 +351,13 @@ pub enum Change {
         /// Expected version of the object.
         if_version: u64,
         /// The new revisions, and the new state.
-        change: Box<skep_proto::pb::StackChange>,
+        change: Box<pb::StackChange>,
     },
     /// Creates a move of volumes if its version is 0. Replaces it otherwise. The step to the phase
     /// `Committed` also binds the users of the volumes to the target.
     SetVolumeMove(Box<VolumeMove>),
     /// Stores or removes a backup target, the status of a volume, or a backup job.
-    SetBackupRecord(Box<skep_proto::pb::BackupRecord>),
+    SetBackupRecord(Box<pb::BackupRecord>),
     /// Binds slots to data that a user has chosen. Replaces their claims on these sources.
     SetDataClaims(Vec<super::DataClaim>),
     /// Stores the claims that the leader has derived from the reports. Skipped if one of them has changed.
@@ -369,49 +372,17 @@ pub enum Change {
 }
 
 impl Change {
-    /// Returns the lowest feature level at which this change may be proposed. At that level or
-    /// higher, every manager supports the change.
+    /// Returns the feature level that this change needs, or `None` if `level` is high enough. A manager of the last
+    /// release would skip a newer field, and its state would then differ.
     #[must_use]
-    pub fn first_level(&self) -> FeatureLevel {
-        match self {
-            Self::UpdateClaims(_) => feature::LEADER_CLAIMS,
-            Self::SetDataClaims(_) => feature::DATA_IDENTITY,
-            Self::SetVolumeMove(_) => feature::LOCAL_DATA,
-            Self::SetBackupRecord(_) => feature::BACKUPS,
-            Self::CreateApiToken(_) | Self::RemoveApiToken(_) | Self::Audit(_) => feature::API_RIGHTS,
-            Self::SetLoginRule(_) | Self::AddLogin { .. } => feature::LOGIN_RULES,
-            Self::SetCertificates(_) => feature::CERTIFICATES,
-            Self::SetAttachment(..) => feature::WORKLOADS,
-            Self::SetNotify(_) => feature::NOTIFICATIONS,
-            Self::SetRoutePause(_) => feature::SITE_OPTIONS,
-            Self::SetFollower(_) => feature::FOLLOWERS,
-            Self::SetReleaseRecord(_) => feature::RELEASE_RECORDS,
-            Self::SetFormerService(_) | Self::SetInspectedVolumes(..) => feature::LEADER_CLAIMS,
-            Self::ChangeStack { .. } => feature::WORKLOADS,
-            Self::CreateObject { spec, .. } if spec.content.image().is_some() => feature::LOCAL_DATA,
-            Self::CreateObject { spec, .. } if spec.content.network().is_some() => feature::WORKLOADS,
-            Self::CreateObject { .. } | Self::SetObjectLabels { .. } | Self::RemoveObject { .. } => feature::OBJECTS,
-            Self::SetJobStatus { .. } | Self::SetMoveStatus { .. } | Self::PreemptTask { .. } => feature::WORKLOADS,
-            Self::RollbackService { .. } | Self::ScaleService { .. } => feature::WORKLOADS,
-            Self::SetRegistryLogin { .. } | Self::AddObjectVersion { .. } => feature::WORKLOADS,
-            Self::PutCluster(_)
-            | Self::UseToken(_)
-            | Self::PutNode(_)
-            | Self::SetNodeSpec { .. }
-            | Self::SetNodeStatus { .. }
-            | Self::RemoveNode { .. }
-            | Self::CreateService { .. }
-            | Self::UpdateService { .. }
-            | Self::RemoveService { .. }
-            | Self::SetServicePorts { .. }
-            | Self::SetUpdateStatus { .. }
-            | Self::CreateTask(_)
-            | Self::SetDesired { .. }
-            | Self::Assign(_)
-            | Self::Report(_)
-            | Self::RemoveTask { .. }
-            | Self::RaiseFeatureLevel(_) => feature::OLDEST,
+    pub fn missing_level(&self, level: FeatureLevel) -> Option<FeatureLevel> {
+        if level >= feature::NEWEST || matches!(self, Self::RaiseFeatureLevel(_)) {
+            return None;
         }
+        if NewFields::OF_CHANGE.first_in(&pb::Change { change: Some(self.into()) }.encode_to_vec()).is_some() {
+            return Some(feature::NEWEST);
+        }
+        (level < feature::OLDEST).then_some(feature::OLDEST)
     }
 }
 

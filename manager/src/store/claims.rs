@@ -52,7 +52,7 @@ pub struct DataClaim {
     pub abandoned_turn: u64,
     /// The services beside which this one may write, in lower case.
     pub partners: Vec<String>,
-    /// Only version 0.3 uses this hash of the names of the stack's services.
+    /// A hash that version 0.3 has stored. It only counts when `apply` compares two claims.
     pub stack_shape: u64,
 }
 
@@ -96,6 +96,9 @@ impl DataClaim {
     /// The node of a claim that lets its slot start on new data on any node.
     pub(crate) const ANY_NODE: NodeId = NodeId::new(0);
 
+    /// The mark of a copy that its node has not reported.
+    pub(crate) const ASSUMED: DataMark = DataMark { id: None, generation: 0, content: DataContent::Filled };
+
     pub(crate) fn key(&self) -> ClaimKey {
         (self.source.clone(), self.slot, self.service.clone())
     }
@@ -135,6 +138,11 @@ impl DataClaim {
     /// Returns whether the slot has written files to its copy.
     pub(crate) fn is_filled(&self) -> bool {
         self.mark.content != DataContent::Empty
+    }
+
+    /// Returns whether the slot has run on a copy that its node has not reported. Such a copy counts as filled.
+    pub(crate) fn is_assumed(&self) -> bool {
+        self.mark.id.is_none() && self.is_filled()
     }
 
     /// Returns whether the service has ceased to mount the data. It is then no longer one of its writers.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::model::data::is_path;
-use skep_proto::model::{DataKind, Mode, Node, NodeId, Service, ServiceId};
+use skep_proto::model::{DataKind, Mode, Node, NodeData, NodeId, Service, ServiceId};
 
 use super::state::State;
 
@@ -18,33 +18,23 @@ pub(super) struct DataIndex {
     holders: BTreeMap<String, BTreeMap<NodeId, DataKind>>,
     /// The services whose newest spec mounts a source.
     users: BTreeMap<String, BTreeSet<ServiceId>>,
-    /// The nodes on which a removed service has left a source.
-    kept: BTreeSet<(String, NodeId)>,
     /// The keys of `users` that are paths. Sessions compare the pointer to notice a change.
     paths: Arc<BTreeSet<String>>,
 }
 
 impl DataIndex {
     pub(super) fn update_node(&mut self, id: NodeId, before: Option<&Node>, after: Option<&Node>) {
-        let [old, new] = [before, after].map(|node| node.map(|it| (&it.description.data, &it.status.kept_volumes)));
+        let [old, new] = [before, after].map(|node| node.map(|it| &it.description.data));
         if old == new {
             return;
         }
-        if let Some((data, kept)) = old {
-            for (source, _) in data.sources() {
-                if self.holders.get_mut(source).is_some_and(|nodes| nodes.remove(&id).is_some() && nodes.is_empty()) {
-                    self.holders.remove(source);
-                }
-            }
-            for name in kept.iter().flat_map(|record| &record.names) {
-                self.kept.remove(&(name.clone(), id));
+        for (source, _) in old.into_iter().flat_map(NodeData::sources) {
+            if self.holders.get_mut(source).is_some_and(|nodes| nodes.remove(&id).is_some() && nodes.is_empty()) {
+                self.holders.remove(source);
             }
         }
-        if let Some((data, kept)) = new {
-            for (source, kind) in data.sources() {
-                self.holders.entry(source.clone()).or_default().insert(id, kind);
-            }
-            self.kept.extend(kept.iter().flat_map(|record| &record.names).map(|name| (name.clone(), id)));
+        for (source, kind) in new.into_iter().flat_map(NodeData::sources) {
+            self.holders.entry(source.clone()).or_default().insert(id, kind);
         }
     }
 
@@ -72,11 +62,6 @@ impl DataIndex {
         let later = self.holders.range(prefix.clone()..).map(|(source, _)| source.as_str());
         later.take_while(move |source| source.starts_with(&prefix))
     }
-
-    pub(super) fn nodes_that_keep(&self, name: &str) -> impl Iterator<Item = NodeId> + use<'_> {
-        let key = |bits| (name.to_owned(), NodeId::new(bits));
-        self.kept.range(key(0)..=key(u128::MAX)).map(|(_, node)| *node)
-    }
 }
 
 /// Returns the sources under which a service is indexed. The volumes of single slots are left out,
@@ -102,11 +87,6 @@ impl State {
     /// Returns the reported sources with this prefix.
     pub(crate) fn reported_sources<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a str> + use<'a> {
         self.data.sources_with(prefix)
-    }
-
-    /// Returns the nodes on which a removed service has left a source.
-    pub(crate) fn nodes_that_keep(&self, name: &str) -> impl Iterator<Item = NodeId> + use<'_> {
-        self.data.nodes_that_keep(name)
     }
 
     /// Returns the services that are being removed, and still have tasks.

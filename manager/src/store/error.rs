@@ -146,9 +146,8 @@ pub enum Refusal {
     /// The change needs a higher feature level than the cluster has. Some managers may have an
     /// older version that does not know this change.
     #[error(
-        "write the change: the swarm works at feature level {level}, and this needs level {needed}; install the same \
-         new version of skep on all managers{}",
-        if *level == crate::feature::OLDEST { " and workers" } else { "" }
+        "write the change: the swarm works at feature level {level}, and this needs level {needed}; finish the upgrade \
+         of all nodes with `skep swarm upgrade`"
     )]
     Level {
         /// The level that the change needs.

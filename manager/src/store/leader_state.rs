@@ -29,8 +29,6 @@ pub struct LeaderState {
     renewals: BTreeSet<NodeId>,
     /// For each node, the address and the time of the last call from a copy of its disk.
     copies: BTreeMap<NodeId, (String, Moment)>,
-    /// The nodes whose agents are newer than the first release. Only filled at the oldest level.
-    pub(crate) upgraded_agents: BTreeSet<NodeId>,
     pub(super) one_offs: BTreeMap<TaskId, super::OneOff>,
     /// The measurements for the autoscaler.
     pub usage: super::usage::UsageRound,

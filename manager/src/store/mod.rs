@@ -50,8 +50,8 @@
 //! - *A lock that is held during a proposal*: a slow disk would then block all readers.
 //!
 //! # Where to read next
-//! `change.rs` defines the changes, `apply.rs` and `rule/` contain the rules, and `edit.rs` updates
-//! the indexes. All other components use the store through [`Store`] in `run.rs`. `testing` has a
+//! `change.rs` defines the changes, `apply.rs` and `rule/` contain the rules, `migrate/` those of earlier
+//! feature levels, and `edit.rs` updates the indexes. All other components use the store through [`Store`] in `run.rs`. `testing` has a
 //! store without Raft.
 
 mod apply;
@@ -68,7 +68,6 @@ mod claims;
 pub mod codec;
 mod data_index;
 mod dry_run;
-mod earlier;
 mod edit;
 pub mod error;
 mod files;
@@ -82,8 +81,8 @@ mod index;
 mod job_index;
 mod journal;
 pub mod leader_state;
-mod level;
 mod load;
+mod migrate;
 mod network_entry;
 mod network_index;
 mod object_table;
@@ -106,9 +105,7 @@ mod usage;
 mod volume_users;
 
 // Releases have these items here.
-pub use crate::data::{
-    DataNeed, DataNeeds, DataView, KeptVolumeIndex, VolumeBinding, is_tied_to_data, prefers_last_node,
-};
+pub use crate::data::{DataNeed, DataNeeds, DataView, VolumeBinding, is_tied_to_data};
 pub use backup::{BackupError, BackupReader};
 pub use change::{Change, ObservedStatus, TaskPlacement, Transaction};
 pub use change_log::ChangeLog;

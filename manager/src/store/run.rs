@@ -4,6 +4,7 @@
 mod backups;
 pub(super) mod edges;
 mod epochs;
+mod level;
 pub(super) mod one_offs;
 mod publish;
 mod recent_changes;

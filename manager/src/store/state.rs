@@ -32,6 +32,8 @@ pub(super) type Names = std::collections::HashMap<String, ServiceId>;
 #[derive(Clone, Debug, Default)]
 pub struct State {
     pub(super) index: u64,
+    /// The index of the last entry that has raised the feature level in this process, or 0. It is not stored.
+    pub(crate) risen_at: u64,
     pub(super) cluster: Option<Arc<Cluster>>,
     pub(super) nodes: BTreeMap<NodeId, NodeEntry>,
     pub(super) services: BTreeMap<ServiceId, ServiceEntry>,

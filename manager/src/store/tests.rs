@@ -4,8 +4,8 @@ mod files;
 mod networks;
 mod objects;
 mod random_changes;
-mod recorded_claims;
-mod recorded_log;
+pub(super) mod recorded_claims;
+pub(super) mod recorded_log;
 
 use skep_proto::model::{
     Cluster, ClusterEpoch, ClusterId, ClusterSpec, DesiredState, Grant, GrantError, Meta, Mode, Moment, Node, NodeRole,

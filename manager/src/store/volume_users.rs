@@ -88,14 +88,15 @@ impl State {
         let tasks = self.tasks_on(node.id).filter(|task| task.holds_resources());
         let mut users: Vec<_> = tasks.filter_map(|task| self.volume_user(task, node)).collect();
         for service in self.services().filter(|it| !it.removing && !it.spec.task.container.mounts.is_empty()) {
-            let (revision, bound) = (service.current(), &service.placement_status.volume_nodes);
+            let revision = service.current();
+            let bound: BTreeSet<Slot> = self.claims.of_service(&service.spec.name.folded()).map(|it| it.slot).collect();
             let claimed = self.next_slots(service);
             let slots = match service.spec.mode {
                 mode if mode.is_global() => Vec::new(),
                 _ if !claimed.is_empty() => claimed,
                 mode if mode.is_single() && !revision.task.has_slot_data() => vec![self.only_slot(service)],
                 _ if bound.is_empty() => vec![Slot::Replica(1)],
-                _ => bound.keys().copied().map(Slot::Replica).collect(),
+                _ => bound.into_iter().collect(),
             };
             let is_local = |name: &String| node.description.data.volumes.get(name) == Some(&DataKind::Local);
             let is_idle =

@@ -9,7 +9,6 @@ use skep_proto::pb;
 use super::{Handover, MoveError, check_room};
 use crate::backups::is_replaced;
 use crate::data::explain::bound_data;
-use crate::feature;
 use crate::requests::{FreeDisks, lookup};
 use crate::store::{DataView, State, VolumeUser, is_tied_to_data};
 
@@ -140,18 +139,16 @@ fn only_holder<'a>(state: &'a State, volume: &str, target: Option<&Node>) -> Res
     }
     match holders[..] {
         [only] => Ok(only),
-        [] => having(DataKind::Shared).chain(having(DataKind::Old)).next().ok_or_else(|| {
-            let is_known = state.feature_level() >= feature::LOCAL_DATA;
-            if is_known { "no node has it; see `skep volume ls --cluster`" } else { UPGRADE_MANAGERS }.to_owned()
-        }),
+        [] => having(DataKind::Shared)
+            .chain(having(DataKind::Old))
+            .next()
+            .ok_or_else(|| "no node has it; see `skep volume ls --cluster`".to_owned()),
         [first, second, ..] => Err(format!(
             "nodes {} and {} each have a volume of this name; choose one with --from",
             first.description.hostname, second.description.hostname
         )),
     }
 }
-
-const UPGRADE_MANAGERS: &str = "a manager runs an older version of skep; upgrade all managers first";
 
 /// Returns whether a drain must take the volume along. A volume of which each node has its own copy
 /// stays, unless a slot has left files in it.

@@ -65,6 +65,13 @@ pub struct Cluster {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FeatureLevel(pub u32);
 
+impl FeatureLevel {
+    /// The level of this version. It is also the protocol number of its nodes.
+    pub const NEWEST: Self = Self(8);
+    /// The level of the last release.
+    pub const LAST_RELEASE: Self = Self(7);
+}
+
 impl Default for FeatureLevel {
     /// Returns the first level. A cluster without a stored level has the first level.
     fn default() -> Self {

@@ -8,6 +8,7 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 
+use super::FeatureLevel;
 use super::Meta;
 use super::data::NodeData;
 use super::id::NodeId;
@@ -133,6 +134,8 @@ pub struct NodeDescription {
     pub generic_resources: Vec<GenericResource>,
     /// Version of the daemon.
     pub engine_version: String,
+    /// The number that the node has sent, or 0. See [`Self::protocol`].
+    pub reported_protocol: u32,
     /// Labels from the options of the daemon.
     pub engine_labels: BTreeMap<String, String>,
     /// The reason why the node accepts no new tasks, such as a full disk. Empty if there is none.
@@ -149,6 +152,20 @@ pub struct NodeDescription {
     /// The IPv4 ranges that the machine and its own bridges use. New overlay networks avoid them.
     /// Agents of the releases report none, and all later agents at least one.
     pub used_ranges: Vec<IpNet>,
+}
+
+impl NodeDescription {
+    /// Returns the newest feature level that the node understands. Nodes before version 0.5 report no number, and
+    /// managers below level 8 store none.
+    #[must_use]
+    pub fn protocol(&self) -> FeatureLevel {
+        match (self.reported_protocol, self.engine_version.get(..4)) {
+            (0, Some("0.0." | "0.1." | "0.2." | "0.3.")) => FeatureLevel::default(),
+            (0, Some("0.4.")) => FeatureLevel(7),
+            (0, _) => FeatureLevel(8),
+            (number, _) => FeatureLevel(number),
+        }
+    }
 }
 
 /// Operating system and architecture.

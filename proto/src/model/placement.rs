@@ -85,11 +85,11 @@ pub struct GenericResource {
 /// Placement decisions of a service. They are kept even after the affected tasks are deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlacementStatus {
-    /// The node that has the data of each slot, by slot number. A single replica has the number 1.
+    /// The node that has the data of each slot, by slot number. Empty from feature level 8, where claims say that.
     pub volume_nodes: BTreeMap<u32, VolumeNode>,
     /// The most recent rebalancing move.
     pub last_move: Option<MoveStatus>,
-    /// The node on which the only replica of the service has last used its named volumes.
+    /// The node on which the only replica of the service has last used its named volumes. `None` from level 8.
     pub last_node: Option<NodeId>,
 }
 

@@ -63,7 +63,6 @@ impl InvariantChecker {
     pub(crate) fn check_entry(&mut self, state: &State, changes: &ChangedObjects) -> Result<Vec<TaskId>, Violation> {
         tasks::invariant_task_count_is_bounded(state)?;
         self.invariant_feature_level_never_falls(state)?;
-        levels::invariant_objects_exist_only_at_their_level(state)?;
         self.record_unavailable_nodes(state, changes);
         self.data.record_entry(state);
         let mut ended = Vec::new();

@@ -1,10 +1,9 @@
 //! Checks that managers of two versions can work together.
 
-use skep_manager::feature::{NEWEST, OBJECTS};
+use skep_manager::feature::NEWEST;
 use skep_manager::store::State;
 use skep_proto::model::FeatureLevel;
 
-use super::super::requests::objects;
 use super::{InvariantChecker, Verdict, violated};
 
 impl InvariantChecker {
@@ -37,18 +36,6 @@ impl InvariantChecker {
             ),
             None => Ok(()),
         }
-    }
-}
-
-/// Configs and secrets must not exist before the feature level allows them. An old manager could
-/// not read the log entries that create them.
-pub(super) fn invariant_objects_exist_only_at_their_level(state: &State) -> Verdict {
-    match objects(state).next().filter(|_| state.feature_level() < OBJECTS) {
-        Some(object) => violated(
-            "objects_exist_only_at_their_level",
-            format!("{} exists at feature level {}", object.spec.name, state.feature_level()),
-        ),
-        None => Ok(()),
     }
 }
 

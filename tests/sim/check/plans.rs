@@ -7,7 +7,6 @@
 
 use std::time::Duration;
 
-use skep_manager::feature::WORKLOADS;
 use skep_manager::store::{Change, State};
 use skep_proto::model::rollout::BACKOFF_RESET_AFTER;
 use skep_proto::model::{
@@ -144,7 +143,6 @@ impl<'a> PlannedStep<'a> {
     fn invariant_restart_waits_for_its_backoff(&self, old: &Task, new: &Task) -> Verdict {
         let Some(policy) = self.service.revision_of(old).map(|revision| revision.task.restart) else { return Ok(()) };
         let failures = match old.status.state {
-            TaskState::Failed if self.state.feature_level() < WORKLOADS => 0,
             TaskState::Failed if old.status.run_time() < BACKOFF_RESET_AFTER => old.failures.in_a_row + 1,
             TaskState::Failed => 1,
             _ => 0,

@@ -117,8 +117,7 @@ fn node_entry(
     let leader = *peers.leader.borrow();
     let raft_id = node.manager.as_ref().map(|manager| manager.raft_id);
     let mut described = pb::Node::from(node);
-    // Only the scheduler needs these lists, and they can be long.
-    described.status.iter_mut().for_each(|status| status.kept_volumes.clear());
+    // Only the scheduler needs this list, and it can be long.
     described.description.iter_mut().flat_map(|it| &mut it.data).for_each(|data| data.marks = None);
     pb::NodeEntry {
         node: Some(described),

@@ -13,7 +13,6 @@ use super::control::propose_newest;
 use crate::api::ApiError;
 use crate::api::service_progress::to_u32;
 use crate::api::webhook::Webhook;
-use crate::feature;
 use crate::store::{Change, State, Store};
 
 /// A post fails after this time.
@@ -25,10 +24,6 @@ const GREETING: &str = "Skep will post the problems of a swarm here.";
 pub(super) async fn set_url(store: &Store, url: &str) -> Result<(), Status> {
     let refusal = |why: &str| format!("failed to set the URL for notifications: {why}");
     let webhook = Webhook::new(url);
-    let needed = if webhook.url == url { feature::NOTIFICATIONS } else { feature::WEBHOOK_FORMS };
-    if store.read().feature_level() < needed {
-        return Err(Status::failed_precondition(refusal("a node has an older version of Skep; upgrade all nodes")));
-    }
     if !url.is_empty() {
         check_url(webhook.url).map_err(|why| Status::invalid_argument(refusal(why)))?;
         let swarm = store.read().cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default();

@@ -60,7 +60,7 @@ async fn edit(
         }
         let (claims, texts) = data::admit(state, (id, &spec), None)?;
         notices = texts;
-        let in_pause = rollout::scale_in_pause(state, service, if_version, &spec);
+        let in_pause = rollout::scale_in_pause(service, if_version, &spec);
         let update = in_pause.unwrap_or(Change::UpdateService { service: id, if_version, spec });
         Ok([update].into_iter().chain(claims).collect())
     };

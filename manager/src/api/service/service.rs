@@ -94,7 +94,7 @@ pub(super) async fn update(
     let (service, name, scale) = {
         let state = store.read();
         let service = lookup::service(&state, &request.r#ref)?;
-        (service.id, service.spec.name.clone(), rollout::scale_in_pause(&state, service, request.version, &spec))
+        (service.id, service.spec.name.clone(), rollout::scale_in_pause(service, request.version, &spec))
     };
     if name != spec.name {
         return Err(ApiError::Rename { from: name.to_string(), to: spec.name.to_string() });

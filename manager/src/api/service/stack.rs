@@ -110,7 +110,7 @@ async fn propose_stack(
         let StackTransaction { changes, mut plan } = {
             let state = store.read();
             let mut transaction = plan(&state)?;
-            transaction.sign(&state, &author);
+            transaction.sign(&author);
             deploys::accompany(&state, (name, &author), action == REMOVE, &mut transaction.changes)
                 .map_err(|problem| ApiError::Stack { action, name: name.to_owned(), problem: problem.to_owned() })?;
             transaction

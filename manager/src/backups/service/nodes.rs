@@ -82,7 +82,7 @@ impl BackupAgent for BackupService {
             let has_moved = self.store.backup_link().note_report(&report.id, report.done_bytes);
             self.write(|state| Ok(safety::after_progress(state, &report, has_moved, sys::now()))).await?;
             self.write(|state| Ok(own_storage::findings(state, node, &report))).await?;
-            let report = own_storage::remainder(&self.store.read(), &report);
+            let report = own_storage::remainder(&report);
             self.write(|state| Ok(after_report(state, node, &report, sys::now()))).await?;
         }
         Ok(Response::new(pb::BackupReportReply {}))

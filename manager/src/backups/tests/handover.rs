@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use skep_proto::model::{FeatureLevel, Mode, NodeState, ServiceId};
+use skep_proto::model::{Mode, NodeState, ServiceId};
 use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase, HandoverState};
 
 use super::{HOUR, NAMES, database, finish, lead, report_volume, restore};
@@ -11,9 +11,9 @@ use crate::backups::removal::cancellation;
 use crate::fixture::{World, node_id};
 use crate::requests::service_progress::placement_reason;
 use crate::scheduler::SchedulePlan;
-use crate::store::{Change, LeaderState};
+use crate::store::LeaderState;
 use crate::volumes::{Handover, HandoverJudge};
-use crate::{feature, orchestrator, scheduler};
+use crate::{orchestrator, scheduler};
 
 const OLD: [u64; 2] = [1, 2];
 const NEW: [u64; 2] = [11, 12];
@@ -203,14 +203,5 @@ fn restore_to_another_node_binds_the_slot_only_when_all_volumes_are_reported() {
         report_volume(&mut world, 2, name, id);
         lead(&mut world);
         assert_eq!(world.state.claims().iter().map(|it| it.mark.id.unwrap().get()).collect::<Vec<_>>(), expected);
-    }
-}
-
-#[test]
-fn stopped_slots_and_obstacles_need_their_feature_level() {
-    let stopped = pb::BackupJob { stopped_slots: vec!["db.1".into()], ..Default::default() };
-    for job in [stopped, pb::BackupJob { obstacle: "busy".into(), ..Default::default() }] {
-        let change: Change = jobs::put(job).remove(0);
-        assert_eq!(change.missing_level(FeatureLevel(5)), Some(feature::HANDOVERS));
     }
 }

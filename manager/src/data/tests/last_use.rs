@@ -160,7 +160,7 @@ fn audit_record_of_a_removal_names_no_choice_of_data() {
     let swarm = with_paused_update(false);
     let changes = removal(&swarm.world.state, swarm.world.service(swarm.named("a_db")));
     let transaction = Transaction { at: swarm.world.now, changes };
-    let Some(Change::Audit(batch)) = leader_record(&swarm.world.state, "", &transaction) else { unreachable!() };
+    let Change::Audit(batch) = leader_record(&swarm.world.state, "", &transaction) else { unreachable!() };
     assert_eq!(batch.records[0].detail, "removed");
 }
 

@@ -98,18 +98,6 @@ fn service_is_a_writer_before_its_first_report() {
 }
 
 #[test]
-fn docker_deploy_refuses_a_second_writer_at_a_level_without_claims() {
-    let cluster = Cluster::clone(Swarm::new().world.state.cluster().unwrap());
-    let cluster = Cluster { feature_level: crate::feature::LOCAL_DATA, meta: Meta::default(), ..cluster };
-    let mut world = World::new(1);
-    world.apply(vec![Change::PutCluster(Box::new(cluster))]);
-    world.create(in_stack("a", "db", "data"));
-    let next = (ServiceId::new(0), &in_stack("a", "pg", "data"));
-    let refusal = admit(&world.state, next, Some(&pb::DeployedServices::default())).unwrap_err().to_string();
-    assert!(refusal.contains("volume data beside service a_db"), "{refusal}");
-}
-
-#[test]
 fn service_that_is_renamed_back_at_once_waits_for_its_successor() {
     let (mut swarm, old, copy) = Swarm::with(in_stack("a", "db", "data"));
     let second = swarm.send(in_stack("a", "pg", "data"), &[]);

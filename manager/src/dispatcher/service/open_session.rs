@@ -97,7 +97,6 @@ impl OpenSession {
         queue.continue_from(earlier);
         if hello.measures_usage {
             queue.enable_usage();
-            store.set_agent_upgraded(stream.node);
         }
         if let Some(credentials) = hello.credentials {
             queue.set_credentials(credentials.clone());

@@ -58,13 +58,6 @@ fn update_keeps_what_it_does_not_name() {
 }
 
 #[test]
-fn newer_fields_of_a_follower_need_their_feature_level() {
-    let (follower, level) = (deployed().stored(), crate::feature::FOLLOWERS);
-    let needs = |follower| Change::SetFollower(Box::new(follower)).missing_level(level).is_some();
-    assert_eq!([needs(follower.clone()), needs(Change::older_follower(follower))], [true, false]);
-}
-
-#[test]
 fn wildcard_of_a_follower_allows_its_domain() {
     let site = with_preview();
     for (text, expected) in

@@ -30,7 +30,7 @@ use crate::guard::{GuardError, changes, short_ids};
 use crate::limits::TOKEN_STREAMS_MAX;
 use crate::store::run::review::{Reviewer, reviewed};
 use crate::store::{Change, ProposeError, State, Store, Transaction};
-use crate::{feature, sys};
+use crate::sys;
 
 /// Minimum time between two writes of the backlog.
 const WRITE_PERIOD: Duration = Duration::from_secs(1);
@@ -274,9 +274,6 @@ impl Reviewer for UserCall {
     }
 
     fn record(&self, state: &State, transaction: &Transaction) -> Option<Change> {
-        if state.feature_level() < feature::API_RIGHTS {
-            return None;
-        }
         let completed = |record| bounded(self.completed(AuditKind::Change, record));
         let records = records(state, &transaction.changes).into_iter().map(completed).collect();
         let mut batch = pb::AuditBatch { records, ..Default::default() };

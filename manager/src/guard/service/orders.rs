@@ -12,7 +12,7 @@ use crate::guard::backlog::bounded;
 use crate::requests::ApiError;
 use crate::store::run::review::unreviewed;
 use crate::store::{Change, State, Transaction};
-use crate::{feature, sys};
+use crate::sys;
 
 impl UserCall {
     /// Returns the call that a request belongs to. Its RPC must have a rule.
@@ -40,9 +40,6 @@ impl UserCall {
     /// Stores the record of an order, which the caller must send only afterwards.
     pub(crate) async fn record_order(&self, record: AuditRecord) -> Result<(), Status> {
         self.confirm().map_err(|error| self.refuse(error))?;
-        if self.guard.store.read().feature_level() < feature::API_RIGHTS {
-            return Ok(());
-        }
         let batch =
             AuditBatch { records: vec![bounded(self.completed(AuditKind::Change, record))], ..Default::default() };
         let transaction = Transaction { changes: vec![Change::Audit(Box::new(batch))], at: sys::now() };

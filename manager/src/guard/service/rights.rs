@@ -20,8 +20,8 @@ use crate::guard::describe::hostname;
 use crate::guard::identity::Actor;
 use crate::guard::login;
 use crate::requests::{ApiError, lookup};
-use crate::store::{Change, ProposeError, Refusal, State, Transaction};
-use crate::{feature, sys};
+use crate::store::{Change, State, Transaction};
+use crate::sys;
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
@@ -141,10 +141,6 @@ impl Rights for Guard {
     async fn list_audit(&self, request: Request<pb::ListAuditRequest>) -> RpcResult<Self::ListAuditStream> {
         let request = self.on_manager(request)?;
         let mut waiting: Vec<_> = self.backlog.lock().records().map(Message::encode_to_vec).collect();
-        let (needed, level) = (feature::API_RIGHTS, self.store.read().feature_level());
-        if level < needed {
-            return Err(ApiError::Write(ProposeError::Refused(Refusal::Level { needed, level })).into());
-        }
         let stored = self.store.read().audit_records();
         if !waiting.is_empty() {
             // A write of the backlog may have been applied already.

@@ -19,7 +19,7 @@ use crate::caller::{Caller, CallerStacks};
 use crate::images::meaning::{NameLookup, NamedImage};
 use crate::images::owners::ImageUser;
 use crate::images::{ClusterImageError, records, removal};
-use crate::{feature, sys};
+use crate::sys;
 
 /// A search for a name ignores the nodes that have not answered after this time.
 const FIND_TIME_MAX: Duration = Duration::from_secs(2);
@@ -36,10 +36,6 @@ impl ImageService {
     fn admit<T>(&self, request: Request<T>) -> Result<T, Status> {
         Caller::of(request.extensions()).require_manager(&self.store.read())?;
         Ok(request.into_inner())
-    }
-
-    fn has_level(&self) -> bool {
-        self.store.read().feature_level() >= feature::LOCAL_DATA
     }
 
     async fn find_on(&self, node: NodeId, name: String) -> Option<pb::NodeImage> {
@@ -91,9 +87,6 @@ impl ImageService {
     ) -> Result<pb::ShareImageReply, ClusterImageError> {
         let name = &ImageReference::parse(&request.reference)?;
         let asking = NodeId::from_bytes(&request.node)?;
-        if !self.has_level() {
-            return if request.publishes { Err(ClusterImageError::Level) } else { Ok(pb::ShareImageReply::default()) };
-        }
         if request.publishes {
             return self.publish(stacks, request, name, asking).await;
         }
@@ -203,9 +196,6 @@ impl ImageService {
     async fn push(&self, stacks: &[String], request: pb::PushImageRequest) -> Result<(), ClusterImageError> {
         let pb::PushImageRequest { repository, tag, parts, node, host, subject, is_foreign_host } = request;
         ImageReference::parse(&repository)?;
-        if !self.has_level() {
-            return Err(ClusterImageError::Level);
-        }
         self.until_listening(NodeId::from_bytes(&node)?).await;
         let pushed = pb::ImageTag { origin: ImageOrigin::Push.into(), named_at: sys::now().0 };
         let mut name = pb::ImageName { tag: tag.clone(), source: Some(pushed), ..Default::default() };

@@ -1,4 +1,4 @@
-//! The leader's loop that raises the feature level once every manager supports the next one.
+//! The leader's loop that raises the feature level once the swarm supports the next one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,12 +6,12 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::super::feature_level::{next_level, waits_for_workers};
+use super::super::feature_level::next_level;
 use crate::store::{Change, ProposeError, Store, Topics, Transaction};
 use crate::sys;
 use crate::sys::Consensus;
 
-/// Delay before a failed proposal is retried, or before the workers are checked again.
+/// Delay before a failed proposal is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Raises the feature level whenever this is possible. Ends when `stop` is cancelled.
@@ -20,7 +20,7 @@ pub async fn run(store: Store, consensus: Arc<dyn Consensus>, stop: Cancellation
 }
 
 async fn raise(store: &Store, consensus: &dyn Consensus) {
-    let mut subscription = store.subscribe_to(Topics { cluster: true, ..Topics::NONE });
+    let mut subscription = store.subscribe_to(Topics { cluster: true, nodes: true, ..Topics::NONE });
     let mut group = consensus.group();
     loop {
         let levels = store.levels();
@@ -30,15 +30,10 @@ async fn raise(store: &Store, consensus: &dyn Consensus) {
             std::future::pending::<()>().await;
         }
         let next = next_level(&store.read(), &group.borrow_and_update());
-        if next.is_some() && waits_for_workers(&store.read(), &store.leader_state()) {
-            // The loop subscribes to no event of the workers, so it looks again after a delay.
-            sleep(RETRY).await;
-            continue;
-        }
         if let Some(level) = next {
             let changes = vec![Change::RaiseFeatureLevel(level)];
             match store.propose(Transaction { changes, at: sys::now() }).await {
-                Ok(_) => tracing::info!(%level, "all managers support the next feature level; it is in force now"),
+                Ok(_) => tracing::info!(%level, "all nodes support the next feature level; it is in force now"),
                 Err(ProposeError::NotLeader) => return,
                 Err(error) => {
                     tracing::warn!(%error, "failed to raise the feature level; trying again");

@@ -10,9 +10,7 @@ use skep_proto::model::{
 };
 
 use crate::api::service_progress::{placement_reason, warnings};
-use crate::feature;
 use crate::fixture::{World, replicated};
-use crate::store::Change;
 
 const NODES: u32 = 9;
 
@@ -115,30 +113,6 @@ fn task_that_fails_before_it_is_healthy_keeps_its_node() {
     };
     let home = next_node();
     assert_eq!([(); 6].map(|()| next_node()), [home; 6]);
-}
-
-#[test]
-fn service_from_an_older_level_is_bound_during_and_after_the_upgrade() {
-    for source in ["data", "/srv/db"] {
-        let mut world = World::new(NODES);
-        world.create_cluster(0);
-        let mut cluster = Box::new(skep_proto::model::Cluster::clone(world.state.cluster().unwrap()));
-        cluster.feature_level = feature::WORKLOADS;
-        world.apply(vec![Change::PutCluster(cluster)]);
-        let db = world.start(service("db", 1, &[source]));
-        let home = world.first_node(db);
-        world.set_availability(home, Availability::Drain);
-        world.settle_with_scheduler(db);
-        assert_eq!(world.nodes_of_slots(db), [None], "{source}");
-        world.set_availability(home, Availability::Active);
-        world.settle_with_scheduler(db);
-        world.apply(vec![Change::RaiseFeatureLevel(feature::LOCAL_DATA)]);
-        for replicas in [0, 1] {
-            world.update(db, |spec| spec.mode = Mode::Replicated { replicas });
-            world.settle_with_scheduler(db);
-        }
-        assert_eq!(world.first_node(db), home, "{source}");
-    }
 }
 
 #[test]
@@ -278,6 +252,7 @@ fn slot_follows_its_volume_to_a_machine_that_has_joined_again_but_not_to_an_outd
     let mut world = cluster("data", &[(4, Local)]);
     let db = world.start(service("db", 1, &["data"]));
     world.report_data(2, &[("data", Local)]);
+    world.wait(Duration::from_secs(60));
     world.remove_node(4);
     world.wait(Duration::from_secs(60));
     world.settle_with_scheduler(db);

@@ -190,7 +190,7 @@ fn drain_retries_a_failed_replacement_after_a_delay() {
             let plan = world.plan_all(service);
             assert_eq!(available(&world, service), 1, "{condition:?}");
             assert!(plan.wake_at.is_some_and(|at| at > world.now), "{condition:?}: not immediately");
-            world.wait(Duration::from_secs(5));
+            world.wait(Duration::from_secs(20));
         }
         world.settle(service);
         assert_eq!((available(&world, service), on_node(&world, 1), on_node(&world, 2)), (1, 0, 1), "{condition:?}");

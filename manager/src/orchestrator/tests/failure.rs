@@ -194,7 +194,7 @@ fn failed_update_stays_paused_while_the_service_has_no_replicas() {
     for replicas in [0, 3] {
         let paused = world.service(service);
         let spec = ServiceSpec { mode: Mode::Replicated { replicas }, ..paused.spec.clone() };
-        world.apply(vec![rollout::scale_in_pause(&world.state, paused, paused.meta.version, &spec).unwrap()]);
+        world.apply(vec![rollout::scale_in_pause(paused, paused.meta.version, &spec).unwrap()]);
         world.run_for(service, 30, is_bad);
         assert_eq!(world.update_status(service).state, UpdateState::Paused, "{replicas} replicas");
     }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use skep_proto::model::{Availability, Mount, NodeId, NodeState, ServiceId, ServiceName, ServiceSpec, TaskState};
+use skep_proto::model::{Availability, Mount, NodeId, NodeState, ServiceId, ServiceName, ServiceSpec, Slot, TaskState};
 
+use crate::data::DataView;
 use crate::fixture::{World, replicated};
-use crate::store::KeptVolumeIndex;
 
 const PER_SLOT: &str = "data-{{.Task.Slot}}";
 
@@ -114,20 +114,10 @@ fn volume_with_the_service_name_in_its_name_does_not_match_another_service() {
     remove(&mut world, service);
     for (name, is_found) in [("cache", false), ("db", true)] {
         let service = world.create(with_volume(name, 2, volume));
-        assert_eq!(KeptVolumeIndex::new(&world.state).node_of(world.service(service), 2).is_some(), is_found);
+        let service = world.service(service);
+        let home = DataView::of(&world.state, service, service.current()).home(Slot::Replica(2), None);
+        assert_eq!(home.is_some(), is_found);
     }
-}
-
-#[test]
-fn node_remembers_only_the_newest_removed_services() {
-    let mut world = World::new(1);
-    world.create_cluster(0);
-    for number in 0..130 {
-        let (service, _) = start(&mut world, with_volume(&format!("s{number}"), 1, &format!("v{number}")));
-        remove(&mut world, service);
-    }
-    let kept = &world.state.nodes().next().unwrap().status.kept_volumes;
-    assert_eq!((kept.len(), kept[0].service.as_str()), (128, "s2"));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use skep_proto::model::rollout::BACKOFF_RESET_AFTER;
 use skep_proto::model::{DesiredState, RestartCondition, RestartPolicy, ServiceSpec, TaskState};
 
 use crate::fixture::{World, replicated};
@@ -75,7 +76,7 @@ fn restart_delay_also_applies_if_a_task_fails_before_it_starts() {
     world.wait(DELAY);
     let plan = world.settle(service);
     assert_ne!(world.head(service, 1).id, rejected);
-    assert_eq!(plan.wake_at, Some(world.now + DELAY));
+    assert_eq!(plan.wake_at, Some(world.now + 2 * DELAY), "the second failure in a row doubles the delay");
     assert!(world.running(service).is_empty());
 }
 
@@ -95,8 +96,11 @@ fn backward_clock_jump_does_not_delay_a_restart() {
 #[test]
 fn any_spec_change_resets_the_restart_counter() {
     let (mut world, service) = World::up(1, restarting(RestartCondition::Any, Some(2), None));
-    let ends: Vec<bool> = (0..3).map(|_| runs_again(&mut world, service, TaskState::Failed)).collect();
-    assert_eq!(ends, [true, true, false]);
+    let fail = |_| {
+        world.wait(BACKOFF_RESET_AFTER);
+        runs_again(&mut world, service, TaskState::Failed)
+    };
+    assert_eq!([(); 3].map(fail), [true, true, false]);
     assert!(world.plan_all(service).wake_at.is_none());
     world.update(service, |spec| {
         spec.labels.insert("note".to_owned(), "try again".to_owned());
@@ -151,7 +155,7 @@ fn task_history_stays_within_its_limit_during_a_crash_loop() {
         let task = world.head(service, 1).id;
         world.report(task, TaskState::Failed);
         world.settle(service);
-        world.wait(Duration::from_millis(1));
+        world.wait(Duration::from_secs(60));
         world.settle(service);
         assert!(world.state.task_count() <= 5, "round {round}: {} tasks", world.state.task_count());
     }

@@ -38,7 +38,7 @@ impl World {
         pass.wait
     }
 
-    pub(super) fn settle_with_scheduler(&mut self, service: ServiceId) {
+    pub(crate) fn settle_with_scheduler(&mut self, service: ServiceId) {
         for _ in 0..8 {
             self.plan_all(service);
             self.schedule_once();
@@ -46,13 +46,19 @@ impl World {
         }
     }
 
-    pub(super) fn nodes_of_slots(&self, service: ServiceId) -> Vec<Option<NodeId>> {
+    pub(crate) fn nodes_of_slots(&self, service: ServiceId) -> Vec<Option<NodeId>> {
         self.live_slots(service).into_iter().map(|slot| self.head(service, slot).node).collect()
     }
 
-    pub(super) fn first_node(&self, service: ServiceId) -> u32 {
+    pub(crate) fn first_node(&self, service: ServiceId) -> u32 {
         u32::try_from(self.head(service, 1).node.unwrap().bits()).unwrap()
     }
+}
+
+/// Returns the node to which the first slot is bound.
+fn home(world: &World, service: ServiceId) -> Option<NodeId> {
+    let service = world.service(service);
+    Some(crate::data::DataView::of(&world.state, service, service.current()).home(Slot::Replica(1), None)?.0)
 }
 
 #[test]
@@ -251,7 +257,7 @@ fn slot_moves_permanently_after_a_long_outage_of_its_node() {
     world.wait(after);
     world.settle_with_scheduler(service);
     world.set_node_state(old, NodeState::Ready);
-    let new = world.state.volume_node(world.service(service), Slot::Replica(1));
+    let new = home(&world, service);
     assert_eq!(world.nodes_of_slots(service), [new]);
     assert_ne!(world.first_node(service), old);
 }
@@ -262,7 +268,7 @@ fn slot_is_not_bound_to_a_node_that_rejected_its_first_task() {
     world.update(service, |spec| spec.mode = Mode::Replicated { replicas: 1 });
     world.plan_all(service);
     world.schedule_once();
-    let bound = |world: &World| world.state.volume_node(world.service(service), Slot::Replica(1));
+    let bound = |world: &World| home(world, service);
     assert!(bound(&world).is_some());
     world.report(world.head(service, 1).id, TaskState::Rejected);
     assert_eq!(bound(&world), None);
@@ -280,7 +286,7 @@ fn rejecting_an_old_task_does_not_unbind_the_slot_from_its_node() {
     world.schedule_once();
     assert_ne!(world.head(service, 1).id, first);
     world.report(first, TaskState::Rejected);
-    assert_eq!(world.state.volume_node(world.service(service), Slot::Replica(1)), node);
+    assert_eq!(home(&world, service), node);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use skep_proto::model::ClusterEpoch;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
-use crate::feature::{DIALECT, FIRST_RELEASE, IncompatibleLevels};
+use crate::feature::IncompatibleLevels;
 use crate::proof::{attach, attached};
 use crate::store::EpochClaim;
 
@@ -40,22 +40,10 @@ pub(super) fn incompatible_levels(error: &IncompatibleLevels) -> Status {
     status
 }
 
-/// Returns the error for a manager of the first release. The header makes that manager log the
-/// message.
-pub(super) fn first_release() -> Status {
-    let mut status = Status::failed_precondition(FIRST_RELEASE);
-    status.metadata_mut().insert("skep-dialect", DIALECT.into());
-    status
-}
-
 /// Returns the error message if a request was refused because of incompatible versions. Returns
 /// `None` if it failed for another reason.
 pub(super) fn incompatibility(status: &Status) -> Option<&str> {
-    match status.code() {
-        // The first release has other names for the calls.
-        Code::Unimplemented => Some(FIRST_RELEASE),
-        _ => status.metadata().get(LEVEL_HEADER).map(|_| status.message()),
-    }
+    status.metadata().get(LEVEL_HEADER).map(|_| status.message())
 }
 
 #[cfg(test)]
@@ -75,7 +63,6 @@ mod tests {
     fn error_message_explains_incompatible_feature_levels() {
         let error = IncompatibleLevels::Other { level: FeatureLevel(2), newest: FeatureLevel(1) };
         assert!(incompatibility(&incompatible_levels(&error)).unwrap().contains("too old for feature level 2"));
-        assert_eq!(incompatibility(&Status::unimplemented("")), Some(FIRST_RELEASE));
         assert_eq!(incompatibility(&Status::failed_precondition("something else")), None);
     }
 }

@@ -10,7 +10,7 @@ use skep_proto::pb::raft_server::{Raft, RaftServer};
 use tokio::sync::{Semaphore, mpsc};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::refusal::{first_release, incompatible_levels, superseded};
+use super::refusal::{incompatible_levels, superseded};
 use crate::caller::{Caller, CallerError, CertifiedNode};
 use crate::feature::{ManagerLevels, check_peer};
 use crate::limits::{RAFT_MESSAGE_BYTES_MAX, RECEIVED_SNAPSHOTS_MAX};
@@ -228,17 +228,6 @@ impl Raft for RaftService {
         self.admit(&request)?;
         self.receive_snapshot(request.into_inner()).await?;
         Ok(Response::new(pb::RaftDone {}))
-    }
-
-    async fn converse(&self, request: Request<Streaming<pb::RaftBatch>>) -> Result<Response<pb::RaftDone>, Status> {
-        self.admit(&request).and(Err(first_release()))
-    }
-
-    async fn send_state(
-        &self,
-        request: Request<Streaming<pb::SnapshotPart>>,
-    ) -> Result<Response<pb::RaftDone>, Status> {
-        self.admit(&request).and(Err(first_release()))
     }
 }
 

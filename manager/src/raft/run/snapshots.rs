@@ -57,6 +57,8 @@ impl SnapshotWriter {
             snapshot_bytes: self.bytes,
         };
         let wanted = since.is_due(self.snapshot_settings().interval)
+            // After this snapshot, no start needs the rules of the earlier level.
+            || self.store.read().risen_at > log.last_snapshot().index
             || (log.wants_snapshot() && since.entries > 0)
             || (applied.0 > 0 && self.needs_snapshot_for_new_key(since.entries, io));
         if self.thread.is_some() || !wanted || Instant::now() < self.not_before {

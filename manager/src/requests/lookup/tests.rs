@@ -39,7 +39,7 @@ fn word_that_is_or_was_a_name_selects_no_other_service() {
     assert_eq!(service(&world.state, &word).unwrap().id, namesake);
     let removal = Change::RemoveService { service: namesake, if_version: world.service(namesake).meta.version };
     let mut transaction = Transaction { changes: vec![removal], at: world.now };
-    transaction.changes.extend(crate::guard::leader_record(&world.state, "RemoveService", &transaction));
+    transaction.changes.push(crate::guard::leader_record(&world.state, "RemoveService", &transaction));
     world.commit(&[transaction]);
     assert!(matches!(service(&world.state, &word), Err(LookupError::None { .. })));
 }

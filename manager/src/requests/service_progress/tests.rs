@@ -291,7 +291,7 @@ fn scaling_does_not_resume_a_failed_update() {
         let before = world.service(service);
         let mut spec = before.spec.clone();
         (spec.mode, spec.task.force_update) = (Mode::Replicated { replicas }, force_update);
-        crate::requests::rollout::scale_in_pause(&world.state, before, before.meta.version, &spec).is_some()
+        crate::requests::rollout::scale_in_pause(before, before.meta.version, &spec).is_some()
     };
     assert!(!keeps_pause(&world, 3, 0), "the update is not paused");
     pause_after_failure(&mut world, service, tasks[0]);

@@ -17,7 +17,7 @@ use super::visits::LogOrder;
 use crate::policy::Findings;
 use crate::routes::run::watch::{known_broken, record_broken};
 use crate::store::{Change, Release, Store, Topics, Transaction};
-use crate::{feature, sys};
+use crate::sys;
 
 /// The interval at which open trials are checked without any news.
 const TICK: Duration = Duration::from_millis(250);
@@ -96,7 +96,6 @@ impl ReleaseJudge<'_> {
         let mut earlier = std::mem::take(&mut self.trials);
         let mut findings = Findings::new();
         let mut changes = Vec::new();
-        let can_store = state.feature_level() >= feature::RELEASE_RECORDS;
         for open in state.trials() {
             let scope = ReleaseScope::new(&state, &open.release);
             let stored = state.release_baseline(&open.release);
@@ -109,11 +108,12 @@ impl ReleaseJudge<'_> {
             });
             let mut orders = TrialOrders::default();
             let finding = trial.step(&scope, open.stage, now, &mut orders);
-            match (can_store && stored.is_none()).then(|| trial.baseline_to_store(now)).flatten() {
+            let baseline = if stored.is_none() { trial.baseline_to_store(now) } else { None };
+            match baseline {
                 Some(baseline) => changes.push(open.release.store_baseline(baseline)),
                 None => findings.extend(finding.map(|it| (open.release.clone(), it))),
             }
-            changes.extend(record_broken(&state, &trial.broken).filter(|_| can_store));
+            changes.extend(record_broken(&state, &trial.broken));
             if let Release::Stack { revision, .. } = open.release {
                 let spared = scope.routed_services().filter(|it| !trial.can_affect(it.id));
                 store.edges().traffic.lock().spared.extend(spared.map(|it| ((it.id, revision), sys::now())));

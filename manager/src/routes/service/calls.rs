@@ -120,7 +120,7 @@ impl Routes for RouteService {
     ) -> Result<Response<pb::EdgeSettings>, Status> {
         self.require_manager(&request)?;
         let state = self.store.read();
-        Ok(Response::new(proxies::shown(state.edge_settings(), state.feature_level())))
+        Ok(Response::new(proxies::shown(state.edge_settings())))
     }
 
     async fn set_edge_settings(
@@ -131,8 +131,8 @@ impl Routes for RouteService {
         let edge = request.into_inner();
         check_settings(&self.store.read(), &edge)?;
         let mut cluster = Cluster::clone(self.store.read().cluster().ok_or(ApiError::NoCluster)?);
-        cluster.edge = proxies::stored(edge, cluster.edge, cluster.feature_level);
-        let edge = proxies::shown(cluster.edge.clone(), cluster.feature_level);
+        cluster.edge = proxies::stored(edge, cluster.edge);
+        let edge = proxies::shown(cluster.edge.clone());
         let changes = vec![Change::PutCluster(Box::new(cluster))];
         self.store.propose(Transaction { changes, at: sys::now() }).await.map_err(ApiError::Write)?;
         Ok(Response::new(edge))

@@ -51,13 +51,6 @@ async fn manager_refuses_peers_with_incompatible_feature_levels() {
         let error = RaftClient::new(channel.clone()).send_snapshot(tokio_stream::once(part)).await.unwrap_err();
         assert_refused(&error, reason);
     }
-    let mut first_release = RaftClient::new(channel.clone());
-    let messages = first_release.converse(tokio_stream::once(pb::RaftBatch::default())).await;
-    let snapshot = first_release.send_state(tokio_stream::once(pb::SnapshotPart::default())).await;
-    for error in [messages.unwrap_err(), snapshot.unwrap_err()] {
-        assert_refused(&error, "install the newer version on all managers");
-        assert!(error.metadata().contains_key("skep-dialect"), "that release logs only such errors");
-    }
     let levels = Some(pb::FeatureLevels { current: 1, newest: next });
     let batch = pb::RaftBatch { from: 77, messages: vec![b"no message".to_vec()], levels, ..Default::default() };
     let malformed = RaftClient::new(channel.clone()).send_messages(tokio_stream::once(batch)).await.unwrap_err();

@@ -137,13 +137,6 @@ impl Membership for Impostor {
     ) -> Result<Response<pb::RaftMembershipReply>, Status> {
         Ok(Response::new(self.0.clone()))
     }
-
-    async fn get_seat(
-        &self,
-        request: Request<pb::RaftMembershipRequest>,
-    ) -> Result<Response<pb::RaftMembershipReply>, Status> {
-        self.get_raft_membership(request).await
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

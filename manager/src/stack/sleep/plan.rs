@@ -8,7 +8,6 @@ use skep_proto::model::stack::{SLEEP_LABEL, stack_of};
 use skep_proto::model::{DesiredState, Moment, ObjectKind, RunState, Seed, Service, Task, UpdateState};
 use skep_proto::pb::{self, BackupJobKind, DependencyCondition};
 
-use crate::feature;
 use crate::policy::sleep_time;
 use crate::stack::draft::StackDraft;
 use crate::stack::order::{changing_dependencies, edges_of};
@@ -114,8 +113,7 @@ impl<'a> StackDraft<'a> {
         let is_changing = state
             .stack(self.name)
             .is_some_and(|(_, it)| it.is_open() || it.rollout.removing || !it.rollout.waiting.is_empty());
-        state.feature_level() >= feature::SLEEP
-            && !is_changing
+        !is_changing
             && self.live.values().all(|service| {
                 state.sleep_obstacle(self.name, &service.spec).is_none() && !has_guest(service) && is_at_rest(service)
             })

@@ -91,7 +91,9 @@ fn failed_migration_does_not_outdate_a_snapshot() {
 fn migration_concerns_its_dependencies_or_else_all_that_does_not_wait_for_it() {
     for (has_declared_data, expected) in [(true, [true, true, false, false]), (false, [true, true, true, false])] {
         let mut services = with(application(["v1"; 3]), service("other", "v1"));
-        services[0] = with_volume(services[0].clone());
+        if has_declared_data {
+            services[0] = with_volume(services[0].clone());
+        }
         services[2] = after(services[2].clone(), "other", Started);
         let mut world = running(services);
         if has_declared_data {

@@ -18,10 +18,11 @@ fn with_slot_volumes(name: &str, mode: Mode) -> pb::StackService {
 #[test]
 fn slots_return_to_their_volumes_when_a_rollback_creates_the_service_again() {
     let (db, web) = (with_slot_volumes("db", Mode::Replicated { replicas: 12 }), service("web", "v1"));
-    let nodes = |world: &World| world.named("db").placement_status.volume_nodes.clone();
+    let nodes = |world: &World| world.nodes_of_slots(world.named("db").id);
     for failing in [vec![service("web", "bad")], vec![with_slot_volumes("db", Mode::Global), service("web", "bad")]] {
         let mut world = world();
         world.deploy(&request(vec![db.clone(), web.clone()]));
+        world.settle_with_scheduler(world.named("db").id);
         let (first, before) = (world.named("db").id, nodes(&world));
         world.begin_deploy(&request(failing));
         for _ in 0..40 {
@@ -31,7 +32,8 @@ fn slots_return_to_their_volumes_when_a_rollback_creates_the_service_again() {
             world.run_stack(1);
         }
         assert_ne!(world.named("db").id, first);
-        assert_eq!((before.len(), nodes(&world)), (12, before));
+        world.settle_with_scheduler(world.named("db").id);
+        assert_eq!((before.iter().flatten().count(), nodes(&world)), (12, before));
     }
 }
 
@@ -49,16 +51,4 @@ fn slot_waits_until_the_task_of_the_removed_service_has_ended() {
     assert!(schedule(&world).placed.is_empty() && schedule(&world).waiting[0].1.contains("release the volumes"));
     world.report(old[0].0, TaskState::Shutdown);
     assert_eq!(schedule(&world).placed.iter().map(|placed| Some(placed.node)).collect::<Vec<_>>(), [old[0].1]);
-}
-
-#[test]
-fn stored_volume_nodes_are_restored_only_once() {
-    let (mut world, db) = (world(), with_slot_volumes("db", Mode::Replicated { replicas: 2 }));
-    let (whole, pruned) = (request(vec![db, service("web", "v1")]), request(vec![service("web", "v1")]));
-    for request in [&whole, &pruned, &whole] {
-        world.deploy(request);
-    }
-    world.apply(vec![removal(world.named("db"))]);
-    world.begin_deploy(&whole);
-    assert!(world.named("db").placement_status.volume_nodes.is_empty());
 }

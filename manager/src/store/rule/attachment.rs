@@ -6,7 +6,7 @@ use skep_proto::model::{AttachedContainer, NetworkAddress, Node, NodeId, one_off
 
 use super::super::apply::ApplyContext;
 use super::super::error::{NetworkRefusal, Refusal};
-use crate::feature;
+use super::super::migrate::OldRule;
 use crate::limits::ATTACHMENTS_MAX;
 use crate::store::NetworkMember;
 
@@ -40,7 +40,7 @@ impl ApplyContext<'_> {
     /// Returns whether an attachment belongs to a one-off container. Such a container may use any
     /// network, and does not prevent its removal.
     pub(super) fn is_one_off(&self, container: &AttachedContainer) -> bool {
-        self.state.feature_level() >= feature::ONE_OFFS && one_off::of_attachment(&container.id).is_some()
+        !self.state.follows(OldRule::NoOneOffs) && one_off::of_attachment(&container.id).is_some()
     }
 
     /// Refuses a user-specified MAC address that is invalid, reserved, or already in use on the

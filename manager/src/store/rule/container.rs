@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 use super::super::apply::ApplyContext;
 use super::super::error::Refusal;
 use super::super::files::FileError;
-use crate::feature;
+use super::super::migrate::OldRule;
 use crate::limits::OBJECTS_BYTES_MAX;
 
 /// Maximum number of services that are listed in an error message.
@@ -42,7 +42,7 @@ impl ApplyContext<'_> {
         // the service can keep that spec or roll back to it.
         let previous = before.and_then(|before| before.previous_spec.as_deref()).map(|spec| &spec.task);
         let known = || before.iter().flat_map(|before| before.revisions.values()).map(|it| &it.task).chain(previous);
-        let counts_defaults = self.state.feature_level() < feature::HARDENING;
+        let counts_defaults = self.state.follows(OldRule::DeniesDefaults);
         let uses = if counts_defaults { DangerousOption::is_named_by } else { DangerousOption::is_used_by };
         for option in denied.iter().filter(|option| uses(*option, &spec.task)) {
             let is_same = |task: &TaskSpec| {

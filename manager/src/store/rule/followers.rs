@@ -6,9 +6,9 @@ use std::sync::Arc;
 use skep_proto::model::{NodeRole, NodeState};
 use skep_proto::pb::{self, FollowState};
 
+use super::super::State;
 use super::super::apply::ApplyContext;
 use super::super::error::Refusal;
-use super::super::{Change, State};
 use super::check_version;
 
 /// The followers by their names in lower case.
@@ -57,28 +57,6 @@ impl State {
             self.followers.insert(name.clone(), Arc::new(follower))
         };
         before.map_or(pb::Follower { name, is_removed: true, ..Default::default() }, Arc::unwrap_or_clone)
-    }
-}
-
-impl Change {
-    /// Returns whether the change has a field of `feature::FOLLOWER_RELEASES`.
-    pub(in super::super) fn has_follower_fields(&self) -> bool {
-        matches!(self, Self::SetFollower(follower) if Self::older_follower(pb::Follower::clone(follower)) != **follower)
-    }
-
-    /// Returns a follower without the fields of `feature::FOLLOWER_RELEASES`.
-    pub(crate) fn older_follower(mut follower: pb::Follower) -> pb::Follower {
-        for entry in &mut follower.stacks {
-            (entry.stale_paths, entry.release, entry.is_announced) = Default::default();
-        }
-        if let Some(spec) = &mut follower.spec {
-            (spec.resolve_image, spec.confine, spec.basic_auth, spec.forward_auth) = Default::default();
-            spec.wildcard = None;
-        }
-        if let Some(secrets) = &mut follower.secrets {
-            (secrets.env_sources, secrets.ssh_key, secrets.deploy_key, secrets.known_hosts) = Default::default();
-        }
-        pb::Follower { seen: 0, holdings: None, ..follower }
     }
 }
 

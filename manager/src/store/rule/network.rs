@@ -9,16 +9,16 @@ use ipnet::{IpNet, Ipv4Net};
 use skep_proto::model::network::{INGRESS_NAME, INGRESS_VNI, NODE_SUBNETS, overlays};
 use skep_proto::model::subnet::{free_ipv6, overlap};
 use skep_proto::model::{
-    Cluster, EndpointMode, FeatureLevel, NetworkAddress, NetworkContent, Node, NodeId, Object, ObjectContent, ObjectId,
-    ObjectKind, ObjectSpec, OverlaySettings, PublishMode, Service, Subnet, Task,
+    Cluster, EndpointMode, NetworkAddress, NetworkContent, Node, NodeId, Object, ObjectContent, ObjectId, ObjectKind,
+    ObjectSpec, OverlaySettings, PublishMode, Service, Subnet, Task,
 };
 
 use super::super::apply::ApplyContext;
 use super::super::error::{NetworkRefusal, Refusal};
+use super::super::migrate::OldRule;
 use super::super::network_index::NetworkMember;
 use super::super::state::State;
 use super::super::task_table::Handle;
-use crate::feature;
 use crate::limits::NETWORKS_MAX;
 
 /// The pools that replace the default pool if the nodes use all of it, for example in a VPN.
@@ -194,7 +194,7 @@ impl ApplyContext<'_> {
         // Check the ingress network here too, because a rollback can restore an ingress port after
         // that network was removed.
         let needs_ingress = service.ports.iter().any(|port| port.mode == PublishMode::Ingress);
-        if needs_ingress && self.state.feature_level() >= feature::WORKLOADS && self.state.ingress_network().is_none() {
+        if needs_ingress && !self.state.follows(OldRule::NoNetworks) && self.state.ingress_network().is_none() {
             return Err(NetworkRefusal::NoIngress(service.spec.name.to_string()).into());
         }
         if service.spec.endpoint_mode == EndpointMode::Dnsrr {
@@ -220,12 +220,14 @@ impl ApplyContext<'_> {
         let revision = self.state.service(task.service)?.revision_of(task)?;
         let addresses = self.state.next_addresses(overlays(&revision.task.networks)).ok()?;
         let has_data = revision.task.data_mounts().any(|mount| mount.is_written);
-        let kept = (has_data && self.state.feature_level() >= feature::KEPT_ADDRESSES)
-            .then(|| self.former_addresses(task, &addresses));
-        kept.flatten().or_else(|| {
-            self.record_given(&addresses);
-            Some(addresses.into())
-        })
+        if has_data
+            && !self.state.follows(OldRule::NewAddresses)
+            && let Some(kept) = self.former_addresses(task, &addresses)
+        {
+            return Some(kept);
+        }
+        self.record_given(&addresses);
+        Some(addresses.into())
     }
 
     /// Returns the addresses that the slot of a task has had last, if they are free and on the same networks as
@@ -252,18 +254,17 @@ impl ApplyContext<'_> {
 
     /// Returns the node number for a node that is being written. An existing node keeps its number.
     pub(super) fn node_number(&self, id: NodeId) -> u16 {
-        let is_numbered = self.state.feature_level() >= feature::WORKLOADS;
+        let is_numbered = !self.state.follows(OldRule::NoNetworks);
         let max = || self.state.ingress_network().map_or(u16::MAX, |(_, network)| node_number_max(network));
         let new = || if is_numbered { self.state.networks.free_number(max()) } else { 0 };
         self.state.networks.number(id).unwrap_or_else(new)
     }
 
-    /// If the cluster has just reached the feature level that supports networks, creates the
-    /// ingress network and gives each node a number. `before` is the previous feature level.
-    pub(super) fn begin_networks(&mut self, before: Option<FeatureLevel>) {
-        let Some(cluster) = self.state.cluster().filter(|it| it.feature_level >= feature::WORKLOADS) else { return };
+    /// Creates the ingress network, and gives each node a number.
+    pub(in super::super) fn begin_networks(&mut self) {
+        let Some(cluster) = self.state.cluster() else { return };
         let id = ObjectId::new(!cluster.id.bits());
-        if before.is_some_and(|level| level >= feature::WORKLOADS) || self.state.ingress_network().is_some() {
+        if self.state.follows(OldRule::NoNetworks) || self.state.ingress_network().is_some() {
             return;
         }
         let network = NetworkContent { is_ingress: true, vni: INGRESS_VNI, ..NetworkContent::default() };

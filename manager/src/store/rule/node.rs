@@ -3,16 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_proto::model::data_mark::DataMarks;
 use skep_proto::model::token::is_same_secret;
 use skep_proto::model::{
-    Availability, Cluster, FeatureLevel, Meta, Node, NodeData, NodeDescription, NodeId, NodeRole, NodeSpec, NodeStatus,
+    Availability, Cluster, FeatureLevel, Meta, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeStatus,
     ServiceId, TaskState, TaskStatus,
 };
-use skep_proto::pb;
 
 use super::super::apply::ApplyContext;
 use super::super::error::Refusal;
+use super::super::migrate::OldRule;
 use super::super::task_table::Handle;
 use super::check_version;
 
@@ -35,9 +34,11 @@ impl ApplyContext<'_> {
             self.check_edge_ports(&cluster.edge, None)?;
         }
         let meta = self.new_meta(before.as_ref());
-        let old_level = self.state.cluster().map(|there| there.feature_level);
+        let had_networks = before.is_some() && !self.state.follows(OldRule::NoNetworks);
         self.write_cluster(Cluster { meta, ..cluster });
-        self.begin_networks(old_level);
+        if !had_networks {
+            self.begin_networks();
+        }
         Ok(())
     }
 
@@ -48,9 +49,8 @@ impl ApplyContext<'_> {
         }
         let meta = self.new_meta(Some(&cluster.meta));
         let after = Cluster { meta, feature_level: level, ..Cluster::clone(cluster) };
-        let old_level = cluster.feature_level;
-        self.write_cluster(after);
-        self.begin_networks(Some(old_level));
+        self.rise_to(after);
+        self.state.risen_at = self.state.index;
         self.notify_all_nodes();
         Ok(())
     }
@@ -115,9 +115,7 @@ impl ApplyContext<'_> {
         let before = self.node(id)?;
         let description = description.unwrap_or_else(|| before.description.clone());
         let mut description = self.known_at_level(description);
-        if description.data.marks.first_writes.is_none() && !before.description.data.reports_first_writes() {
-            description.data.marks.first_writes.clone_from(&before.description.data.marks.first_writes);
-        }
+        self.keep_inspected_volumes(&before, &mut description);
         let NodeStatus { state, message, address, .. } = status;
         let status = NodeStatus { state, message, address, ..before.status.clone() };
         let is_same_data = description.data == before.description.data;
@@ -134,22 +132,10 @@ impl ApplyContext<'_> {
                 self.mark_services_changed(id);
             }
         }
-        self.record_data_of_node(&before);
-        Ok(())
-    }
-
-    /// Does nothing if the node was upgraded in the meantime.
-    pub(in super::super) fn set_inspected_volumes(
-        &mut self,
-        id: NodeId,
-        unwritten: Vec<String>,
-    ) -> Result<(), Refusal> {
-        let mut node = Node::clone(&*self.node(id)?);
-        if !node.description.data.reports_first_writes() {
-            let found = pb::FirstWrites { unwritten, is_inspected: true, ..Default::default() };
-            node.description.data.marks.first_writes = Some(Box::new(found));
-            self.write_node(id, Some(node));
-            self.mark_services_changed(id);
+        if self.node(id)?.description.data.marks != before.description.data.marks {
+            self.effects.changed.assignments.insert(id);
+            self.freed = true;
+            self.record_data_of_node(&before);
         }
         Ok(())
     }
@@ -199,7 +185,7 @@ impl ApplyContext<'_> {
         let (volume_moves, moved_volumes) =
             before.map(|it| (it.status.volume_moves.clone(), it.status.moved_volumes.clone())).unwrap_or_default();
         let is_drained =
-            after.spec.availability == Availability::Drain && self.state.feature_level() >= crate::feature::WORKLOADS;
+            after.spec.availability == Availability::Drain && !self.state.follows(OldRule::NoPlacementRecords);
         let drained_since = is_drained.then(|| before.and_then(|it| it.status.drained_since).unwrap_or(self.at));
         let number = self.node_number(id);
         let status = NodeStatus {
@@ -219,44 +205,15 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Returns the node description without the fields that need a higher feature level than the
-    /// cluster has.
-    fn known_at_level(&self, mut description: NodeDescription) -> NodeDescription {
-        if self.state.feature_level() < crate::feature::LEADER_CLAIMS {
-            description.data.marks.hands_over = false;
-            description.data.marks.first_writes = None;
-        }
-        if self.state.feature_level() < crate::feature::VOLUME_OWNERS {
-            description.data.marks.owners.clear();
-        }
-        if self.state.feature_level() < crate::feature::DATA_IDENTITY {
-            description.data.marks = DataMarks::default();
-        }
-        if self.state.feature_level() >= crate::feature::LOCAL_DATA {
-            return description;
-        }
-        let description = NodeDescription { data: NodeData::default(), used_ranges: Vec::new(), ..description };
-        if self.state.feature_level() >= crate::feature::WORKLOADS {
-            return description;
-        }
-        NodeDescription {
-            data_path_address: None,
-            data_path_key: None,
-            ipv6_addresses: Vec::new(),
-            generic_resources: Vec::new(),
-            ..description
-        }
-    }
-
     /// Marks two kinds of services as changed: services that have tasks on this node, and all
     /// global services.
-    fn mark_services_changed(&mut self, id: NodeId) {
+    pub(in super::super) fn mark_services_changed(&mut self, id: NodeId) {
         let services: BTreeSet<ServiceId> = self.state.tasks_on(id).map(|task| task.service).collect();
         self.effects.changed.services.extend(services);
         self.effects.changed.services.extend(&self.state.globals);
     }
 
-    fn node(&self, id: NodeId) -> Result<Arc<Node>, Refusal> {
+    pub(in super::super) fn node(&self, id: NodeId) -> Result<Arc<Node>, Refusal> {
         self.state.node(id).cloned().ok_or(Refusal::NoNode(id))
     }
 }

@@ -11,7 +11,7 @@ use skep_proto::pb;
 
 use super::super::apply::ApplyContext;
 use super::super::error::Refusal;
-use crate::feature;
+use super::super::migrate::OldRule;
 
 /// Maximum number of earlier specs of one service.
 const HISTORY_SPECS_MAX: usize = 10;
@@ -24,14 +24,14 @@ const HISTORY_BYTES_MAX: usize = 64 << 10;
 impl ApplyContext<'_> {
     /// Returns the history that a service has after its current spec is replaced.
     pub(super) fn history_after(&self, before: &Service) -> SpecHistory {
-        if self.state.feature_level() < feature::WORKLOADS {
+        if self.state.follows(OldRule::NoSpecHistory) {
             return SpecHistory::default();
         }
         let mut past = before.history.past.clone();
         past.push(Arc::new(before.current_record()));
         let mut sizes: Vec<usize> = past.iter().map(|it| pb::ServiceSpec::from(&it.spec).encoded_len()).collect();
         while past.len() > HISTORY_SPECS_MAX || sizes.iter().sum::<usize>() > HISTORY_BYTES_MAX {
-            let place = least_useful(&past, self.state.feature_level() >= feature::RESTARTS);
+            let place = least_useful(&past, !self.state.follows(OldRule::RestartsDisplaceHistory));
             past.remove(place);
             sizes.remove(place);
         }
@@ -75,7 +75,7 @@ impl ApplyContext<'_> {
         let mut message = "manually requested rollback".to_owned();
         if let Some(cause) = &rollback.cause {
             message = match cause.evidence() {
-                FailureEvidence::Requests if self.state.feature_level() >= feature::RELEASE_RECORDS => {
+                FailureEvidence::Requests if !self.state.follows(OldRule::RollbackBlamesTask) => {
                     "update rolled back due to failed requests".to_owned()
                 }
                 _ => format!("update rolled back due to failure or early termination of task {}", cause.task),

@@ -11,11 +11,9 @@ use skep_proto::model::{Object, ObjectKind, Protocol, PublishMode, Service, Serv
 use skep_proto::pb;
 
 use super::super::apply::ApplyContext;
+use super::super::migrate::check_secret;
 use super::super::port::{fixed_host_ports, ingress_ports};
 use super::super::{FileError, Refusal, State};
-
-/// Length of a bcrypt hash in its usual text form.
-const BCRYPT_LEN: usize = 60;
 
 fn routes_of(revision: &pb::StackRevision) -> Vec<pb::HttpRoute> {
     let specs = pb::StackSnapshot::decode(revision.snapshot.clone()).unwrap_or_default().services;
@@ -65,24 +63,6 @@ pub(crate) fn check_route_overlap<'a>(
                 return Err(Refusal::Route(format!("route {}: {why}", own.key())));
             }
         }
-    }
-    Ok(())
-}
-
-/// Checks the content of a secret that a route may use. At later levels, only the leader does that.
-fn check_secret(state: &State, route: &pb::HttpRoute, secret: &Object) -> Result<(), Refusal> {
-    if state.feature_level() >= crate::feature::SITE_OPTIONS {
-        return Ok(());
-    }
-    let name = &secret.spec.name;
-    let text = String::from_utf8_lossy(secret.data_of(None).unwrap_or_default());
-    let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();
-    let is_user =
-        |line: &str| line.split_once(':').is_some_and(|(_, it)| it.starts_with("$2") && it.len() == BCRYPT_LEN);
-    if route.basic_auth.eq_ignore_ascii_case(name) && !(lines.peek().is_some() && lines.all(is_user)) {
-        return Err(Refusal::Route(format!(
-            "use secret {name} for basic auth: each line must be USER:BCRYPT_HASH; create one with `htpasswd -nB USER`"
-        )));
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ use skep_proto::model::{
 
 use super::super::apply::ApplyContext;
 use super::super::error::Refusal;
+use super::super::migrate::OldRule;
 use super::super::port::{fixed_host_ports, ingress_ports, resolve_ports};
 use super::check_version;
 
@@ -55,7 +56,7 @@ impl ApplyContext<'_> {
     fn first_update_status(&self, spec: &ServiceSpec) -> Option<UpdateStatus> {
         let may_wait = !spec.ports.is_empty() || stack_of(&spec.labels).is_some();
         let is_complete = spec.mode == Mode::Replicated { replicas: 0 } && !may_wait;
-        (is_complete && self.state.feature_level() >= crate::feature::WORKLOADS).then(|| UpdateStatus {
+        (is_complete && !self.state.follows(OldRule::PlainUpdateStatus)).then(|| UpdateStatus {
             state: UpdateState::Completed,
             completed_at: Some(self.at),
             message: "update completed".to_owned(),
@@ -100,8 +101,7 @@ impl ApplyContext<'_> {
             update_status,
             ..Service::clone(&before)
         };
-        // The update can delete the tasks that show where the data is.
-        after.placement_status.volume_nodes.extend(self.state.missing_record(&before).map(|record| (1, record)));
+        self.record_missing_node(&before, &mut after);
         // If the revision is unchanged, share it, so that later comparisons are cheap pointer
         // comparisons.
         let same = before.current();
@@ -130,7 +130,7 @@ impl ApplyContext<'_> {
         let stays_paused = before.state == UpdateState::Paused
             && before.failure.is_none()
             && (&service.spec.task, &service.spec.ports) == (&task, &spec.ports)
-            && self.state.feature_level() >= crate::feature::WORKLOADS;
+            && !self.state.follows(OldRule::PlainUpdateStatus);
         Some(if stays_paused {
             UpdateStatus { state: before.state, message: before.message.clone(), ..begun }
         } else {
@@ -175,7 +175,7 @@ impl ApplyContext<'_> {
         // Do not increase the service version if the status is unchanged, because users would get
         // needless version conflicts. This case is common: at each update step, the orchestrator
         // writes the status even if it is unchanged, because the write checks the service version.
-        if before.update_status == status && self.state.feature_level() >= crate::feature::WORKLOADS {
+        if before.update_status == status && !self.state.follows(OldRule::PlainUpdateStatus) {
             return Ok(());
         }
         let meta = self.new_meta(Some(&before.meta));

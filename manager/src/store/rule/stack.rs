@@ -86,13 +86,4 @@ impl ApplyContext<'_> {
         }
         self.write_service(service.id, Some(service));
     }
-
-    /// Gives a new service the volume nodes of its predecessor. Ignores an invalid entry.
-    fn restore_volume_nodes(&mut self, volumes: pb::ServiceVolumes) {
-        let status = pb::PlacementStatus { volume_nodes: volumes.nodes, ..Default::default() }.try_into();
-        if let (Some(service), Ok(placement_status)) = (self.state.service_by_name(&volumes.service), status) {
-            let after = Service { placement_status, ..Service::clone(service) };
-            self.write_service(after.id, Some(after));
-        }
-    }
 }

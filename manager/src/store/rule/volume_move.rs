@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use skep_proto::model::{DataKind, MovePhase, Node, NodeDescription, NodeId, Service, TaskId, VolumeMove, VolumeNode};
+use skep_proto::model::{DataKind, MovePhase, Node, NodeDescription, NodeId, VolumeMove};
 
 use super::super::apply::ApplyContext;
-use super::super::earlier::is_tied_to_data;
 use super::super::error::Refusal;
+use super::super::migrate::OldRule;
 use super::check_version;
-use crate::feature;
 
 /// A settled move is kept for at least this long, so that its client learns the result.
 const SETTLED_KEPT: Duration = Duration::from_secs(10 * 60);
@@ -30,7 +29,7 @@ impl ApplyContext<'_> {
         if is_commit {
             self.commit_move(&next);
         }
-        if is_finished && !next.error.is_empty() && self.state.feature_level() >= feature::DATA_IDENTITY {
+        if is_finished && !next.error.is_empty() && !self.state.follows(OldRule::NoDataIdentity) {
             self.forget_lost_copies(&next);
         }
         let (at, next) = (self.at, VolumeMove { version: self.state.index, updated_at: self.at, ..next });
@@ -69,22 +68,7 @@ impl ApplyContext<'_> {
 
     /// Makes the target's copy the current one.
     fn commit_move(&mut self, it: &VolumeMove) {
-        let users =
-            self.state.node(it.source).map(|source| self.state.earlier_volume_users(source)).unwrap_or_default();
-        let slots: Vec<_> =
-            users.iter().filter(|user| user.uses(it)).map(|user| (user.service.id, user.slot)).collect();
-        for (id, slot) in slots {
-            let Some(service) = self.state.service(id) else { continue };
-            let key =
-                self.state.earlier_volume_key(service, slot).filter(|_| is_tied_to_data(service, service.current()));
-            let mut after = Service::clone(service);
-            let status = &mut after.placement_status;
-            // No task has this id, so the slot always counts as having data on the target.
-            let binding = VolumeNode { node: it.target, first_task: TaskId::new(it.id.bits()) };
-            status.volume_nodes.extend(key.map(|key| (key, binding)));
-            status.last_node = status.last_node.map(|node| if node == it.source { it.target } else { node });
-            self.write_service(id, Some(after));
-        }
+        self.move_records(it);
         self.move_claims(it);
         for (id, is_here) in [(it.source, false), (it.target, true)] {
             self.edit_node_quietly(id, |node| {
@@ -113,7 +97,7 @@ impl ApplyContext<'_> {
     /// has finished the move, because it may have lost the copy since.
     pub(super) fn with_committed_moves(&mut self, id: NodeId, mut description: NodeDescription) -> NodeDescription {
         if self.state.node(id).is_some_and(|node| !node.status.moved_volumes.is_empty()) {
-            let has_identities = self.state.feature_level() >= feature::DATA_IDENTITY;
+            let has_identities = !self.state.follows(OldRule::NoDataIdentity);
             self.edit_node_quietly(id, |node| {
                 let open = &node.status.volume_moves;
                 let is_arriving = |name: &String| open.iter().any(|it| it.occupies(id) && it.volumes.contains(name));

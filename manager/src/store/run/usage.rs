@@ -19,13 +19,6 @@ impl Store {
         self.inner.nodes.wake_with_tasks(&nodes, &BTreeMap::new());
     }
 
-    /// Records that the agent of a node can measure usage, so it is newer than the first release.
-    pub(crate) fn set_agent_upgraded(&self, node: NodeId) {
-        if self.levels().current == Some(crate::feature::OLDEST) {
-            self.inner.leader_state.write().upgraded_agents.insert(node);
-        }
-    }
-
     /// Stores the measurements of a node.
     pub fn record_usage(&self, node: NodeId, report: pb::UsageReport) {
         let state = self.read();

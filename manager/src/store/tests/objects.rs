@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use skep_proto::model::{FeatureLevel, FileContent, ObjectContent, ObjectId, ObjectKind, ObjectSpec};
+use skep_proto::model::{FileContent, ObjectContent, ObjectId, ObjectKind, ObjectSpec};
 
 use super::super::fixture::transaction;
 use super::super::{Change, ChangedObjects, Refusal, State, StateBuilder, Store, codec};
-use crate::feature;
 use crate::fixture::World;
 
 pub(super) fn spec(name: &str, kind: ObjectKind) -> Box<ObjectSpec> {
@@ -94,21 +93,4 @@ fn snapshot_contains_all_configs_and_secrets() {
     let copy = builder.finish(9);
     assert_eq!(copy.objects.iter().cloned().collect::<Vec<_>>(), expected);
     assert!(copy.object_by_name(ObjectKind::Secret, "A").is_some());
-}
-
-#[test]
-fn config_is_refused_if_the_feature_level_is_too_low() {
-    let mut state = state();
-    let mut cluster = skep_proto::model::Cluster::clone(state.cluster().unwrap());
-    cluster.feature_level = feature::OLDEST;
-    apply(&mut state, vec![Change::PutCluster(Box::new(cluster))]).unwrap();
-    let refused = apply(&mut state, vec![create(1, "a", ObjectKind::Config)]).unwrap_err();
-    assert_eq!(refused, Refusal::Level { needed: feature::OBJECTS, level: feature::OLDEST });
-    let raise = |level| vec![Change::RaiseFeatureLevel(FeatureLevel(level))];
-    apply(&mut state, raise(2)).unwrap();
-    apply(&mut state, vec![create(1, "a", ObjectKind::Config)]).unwrap();
-    for level in [1, 2] {
-        assert!(matches!(apply(&mut state, raise(level)), Err(Refusal::Cluster(_))), "level {level}");
-    }
-    assert_eq!(state.feature_level(), FeatureLevel(2));
 }

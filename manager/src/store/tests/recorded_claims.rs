@@ -1,10 +1,10 @@
-//! Checks that the rules of feature level 5 for data, routes, certificates and backups never change.
+//! Checks that the released rules for data, routes, certificates and backups never change.
 //!
-//! The random changes of [`super::recorded_log`] rarely lead to a task that runs on its data. In this log,
-//! three machines report their disks, while users rename, remove and move what runs there. The log begins
-//! at level 4. Its digest covers the claims after each entry, because later entries overwrite most of them.
+//! The random changes of [`super::recorded_log`] rarely lead to a task that runs on its data. In these logs,
+//! three machines report their disks, while users rename, remove and move what runs there. Each log begins one level
+//! below its own. Its digest covers the claims after each entry, because later entries overwrite most of them.
 //!
-//! The rules of the release d2af7d78 wrote the log, with `SKEP_RECORD_CLAIMS=5`. Never write it again.
+//! `SKEP_RECORD_CLAIMS=SEED` writes the log of the newest level. Never write that of a released level again.
 #![expect(clippy::disallowed_methods, reason = "a test: reads its log, and writes it on request")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,15 +25,18 @@ use skep_proto::pb::{self, backup_record::Record};
 use super::super::fixture::{node, spec, status, transaction};
 use super::super::{Change, ChangedObjects, DataClaim, DataView, ObservedStatus, State, TaskPlacement, codec};
 use super::recorded_log::{assert_snapshots_lose_nothing, entries, snapshot};
-use crate::feature::{DATA_IDENTITY, LOCAL_DATA};
+use crate::feature::{NEWEST, OLDEST};
 use crate::fixture::{World, pending};
 
-const LOG: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/store/tests/level-5-claims.log");
-const DIGEST: &str = "3d10e775e0a1cd69ea75238401518c001e63f37dbc6bc4b729f8ea8e965605a4";
+/// The levels with such a log, and their digests.
+const DIGESTS: [(u32, &str); 2] = [
+    (5, "3d10e775e0a1cd69ea75238401518c001e63f37dbc6bc4b729f8ea8e965605a4"),
+    (8, "b9e20f36cfb0a4999cf275c78fd4ad61bcc26c4f3e0e9d8f02f9eab3371764ba"),
+];
 
-/// The steps of the log, and those of them that are at level 4.
+/// The steps of a log, and those of them that are before the rise.
 const STEPS: u32 = 1_200;
-const EARLY_STEPS: u32 = 120;
+const EARLY_STEPS: u32 = 300;
 
 const NAMES: [&str; 6] = ["shop_db", "shop_store", "mall_db", "mall_store", "solo", "single"];
 const SOURCES: [&str; 6] = ["rows", "rows", "logs", "part-{{.Task.Slot}}", "/srv/rows", ""];
@@ -76,15 +79,11 @@ impl Recorder {
         DataId::new(1 + self.below(1 << 30) as u64)
     }
 
-    /// Appends an entry, unless a leader would refuse it for its level.
     fn write(&mut self, changes: Vec<Change>) {
-        let (index, level) = (self.state.index() + 1, self.state.feature_level());
-        if index == 1 || changes.iter().all(|change| change.missing_level(level).is_none()) {
-            let start = self.log.len();
-            codec::append_encoded(&mut self.log, &[transaction(index * 1_000, changes)]);
-            let (_, entry) = entries(&self.log[start..]).next().unwrap();
-            drop(self.state.apply(index, entry, &mut ChangedObjects::default()));
-        }
+        let (index, start) = (self.state.index() + 1, self.log.len());
+        codec::append_encoded(&mut self.log, &[transaction(index * 1_000, changes)]);
+        let (_, entry) = entries(&self.log[start..]).next().unwrap();
+        drop(self.state.apply(index, entry, &mut ChangedObjects::default()));
     }
 
     fn step(&mut self) -> Option<()> {
@@ -385,21 +384,30 @@ fn record(seed: Seed) -> Vec<u8> {
     let cluster = Cluster::clone(world.state.cluster().unwrap());
     let machines = vec![(NodeId::new(0), NodeData { is_complete: true, ..NodeData::default() }); 3];
     let mut recorder = Recorder { state: State::default(), log: Vec::new(), seed, machines };
-    let first = Cluster { meta: Meta::default(), feature_level: LOCAL_DATA, ..cluster };
+    let first = Cluster { meta: Meta::default(), feature_level: OLDEST, ..cluster };
     recorder.write(vec![Change::PutCluster(Box::new(first))]);
     (0..3).for_each(|machine| recorder.join(machine));
     for step in 0..STEPS {
         if step == EARLY_STEPS {
-            recorder.write(vec![Change::RaiseFeatureLevel(DATA_IDENTITY)]);
+            recorder.write(vec![Change::RaiseFeatureLevel(NEWEST)]);
             (0..3).for_each(|machine| recorder.report_disk(machine));
         }
         recorder.step();
+        // The leader is sometimes late, so that a removal or the rise meets slots without claims.
+        let due = crate::data::record::due_claims(&recorder.state, &BTreeSet::new()).changes;
+        if !due.is_empty() && !recorder.one_in(3) {
+            recorder.write(due);
+        }
     }
     recorder.log
 }
 
-fn log() -> Vec<u8> {
-    std::fs::read(LOG).unwrap()
+fn path(level: u32) -> String {
+    format!("{}/src/store/tests/level-{level}-claims.log", env!("CARGO_MANIFEST_DIR"))
+}
+
+pub(in crate::store) fn log(level: u32) -> Vec<u8> {
+    std::fs::read(path(level)).unwrap()
 }
 
 fn replay(log: &[u8]) -> String {
@@ -460,21 +468,23 @@ fn other_event(change: &Change, is_applied: bool) -> Option<&'static str> {
 #[test]
 fn recorded_log_still_produces_the_same_claims() {
     if let Ok(seed) = std::env::var("SKEP_RECORD_CLAIMS") {
-        std::fs::write(LOG, record(Seed::new(seed.parse().unwrap()))).unwrap();
-        panic!("recorded {LOG}; its digest is {}", replay(&log()));
+        std::fs::write(path(NEWEST.0), record(Seed::new(seed.parse().unwrap()))).unwrap();
+        panic!("recorded {}; its digest is {}", path(NEWEST.0), replay(&log(NEWEST.0)));
     }
-    assert_eq!(replay(&log()), DIGEST, "the rules of feature level 5 have changed");
+    for (level, digest) in DIGESTS {
+        assert_eq!(replay(&log(level)), digest, "the rules of feature level {level} have changed");
+    }
 }
 
 #[test]
 fn manager_that_starts_from_a_snapshot_reaches_the_same_claims() {
-    assert_snapshots_lose_nothing(&log(), 10);
+    DIGESTS.iter().for_each(|(level, _)| assert_snapshots_lose_nothing(&log(*level), 10));
 }
 
 #[test]
 fn recorded_log_has_each_kind_of_event() {
     let (mut state, mut counts) = (State::default(), BTreeMap::<&str, u32>::new());
-    for (index, transactions) in entries(&log()) {
+    for (index, transactions) in entries(&log(5)) {
         let (changes, before) = (transactions[0].changes.clone(), state.claims().clone());
         let is_applied = state.apply(index, transactions, &mut ChangedObjects::default())[0].is_ok();
         let of_claims = before.iter().chain(state.claims().iter()).filter_map(|it| {

@@ -28,7 +28,7 @@ use crate::fixture::network::create_network;
 
 /// The recorded feature levels. Each entry has the level, its Raft log and the expected digest. The
 /// digest covers the final state and all results.
-const RECORDED: [(u32, &[u8], &str); 7] = [
+pub(in crate::store) const RECORDED: [(u32, &[u8], &str); 8] = [
     (1, include_bytes!("level-1.log"), "1aa292a00bdd85dec2bad2be0b13dcd2892c04ce42029f442719c1c30e5a8b17"),
     (2, include_bytes!("level-2.log"), "d9809c901600d795107e4d050ef194032366d4efa1338fd3af0e3cf84aee3a84"),
     (3, include_bytes!("level-3.log"), "57e9027a407813160427ad56a0297b561e0a60802df5e8369679d96368817773"),
@@ -36,13 +36,14 @@ const RECORDED: [(u32, &[u8], &str); 7] = [
     (5, include_bytes!("level-5.log"), "0ea6431c23f25f96953786ac2786b138954cd228a82b3d770cec88bba1a48115"),
     (6, include_bytes!("level-6.log"), "30b0f506613277a0b55c9ff83ce42cd8c5a601281306b358c62c295a2b8e18c2"),
     (7, include_bytes!("level-7.log"), "f39b63db6fb318c25d2862c54dc17bd09d82e15e1df8433e3ec8ff127d4a3843"),
+    (8, include_bytes!("level-8.log"), "de9a1ab90f6c3729f390cfd89bb39face58f224c86432962c366567cfb589d10"),
 ];
 
 /// Number of transactions in a recorded log.
 const TRANSACTIONS: u64 = 1_500;
 
 /// Returns the entries of a log with their indexes.
-pub(super) fn entries(log: &[u8]) -> impl Iterator<Item = (u64, Vec<Transaction>)> {
+pub(in crate::store) fn entries(log: &[u8]) -> impl Iterator<Item = (u64, Vec<Transaction>)> {
     let decode = |transaction| {
         let entry = pb::Entry { transactions: vec![transaction] }.encode_to_vec();
         codec::decode(&entry).unwrap().into_iter().map(Result::unwrap).collect()
@@ -207,7 +208,7 @@ fn claim_changes(state: &State, draw: u64) -> Vec<Change> {
     [due, repeated].concat()
 }
 
-/// Creates a log with random changes that are allowed at this feature level.
+/// Creates a log with random changes.
 fn record(level: FeatureLevel) -> Vec<u8> {
     let mut world = World::new(0);
     world.create_cluster(5);
@@ -219,14 +220,12 @@ fn record(level: FeatureLevel) -> Vec<u8> {
         let mut random = || random_change().new_tree(&mut runner).unwrap().current();
         let changes = match index {
             1 => vec![Change::PutCluster(Box::new(cluster.clone()))],
-            _ if level >= crate::feature::OBJECTS && index % 4 == 0 => vec![object_change(&state, index * 7_919)],
-            _ if level >= crate::feature::WORKLOADS && index % 5 == 0 => vec![workload_change(&state, index * 7_919)],
-            _ if level >= crate::feature::LOCAL_DATA && index % 7 == 0 => vec![data_change(&state, index * 7_919)],
-            _ if level >= crate::feature::DATA_IDENTITY && index % 9 == 0 => {
-                identity_changes(&state, index / 9 * 7_919)
-            }
-            _ if level >= crate::feature::LEADER_CLAIMS && index % 9 == 1 => claim_changes(&state, index),
-            _ if level >= crate::feature::ROUTES && index % 11 == 0 => vec![site_change(&state, index / 11 / 2)],
+            _ if index % 4 == 0 => vec![object_change(&state, index * 7_919)],
+            _ if index % 5 == 0 => vec![workload_change(&state, index * 7_919)],
+            _ if index % 7 == 0 => vec![data_change(&state, index * 7_919)],
+            _ if index % 9 == 0 => identity_changes(&state, index / 9 * 7_919),
+            _ if index % 9 == 1 => claim_changes(&state, index),
+            _ if index % 11 == 0 => vec![site_change(&state, index / 11 / 2)],
             _ if index % 3 == 0 => vec![random().change(&state), random().change(&state)],
             _ => vec![random().change(&state)],
         };

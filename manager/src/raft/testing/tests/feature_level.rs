@@ -21,7 +21,7 @@ fn member_stops_instead_of_applying_an_unsupported_feature_level() {
     let mut group = Group::of(3, 13);
     let leader = group.leader();
     let old = [1, 2, 3].into_iter().find(|id| *id != leader).unwrap();
-    let first = FeatureLevel::default();
+    let first = crate::feature::OLDEST;
     group.kill(old);
     group.old_versions.insert(old, first);
     group.start(old);

@@ -4,9 +4,9 @@ use skep_proto::model::{
     DataKind, DesiredState, Mode, NodeId, Revision, Service, Slot, Task, TaskId, TaskState, VolumeNode,
 };
 
-use super::super::state::State;
 use super::{EarlierCause, EarlierTie, EarlierView};
-use crate::feature;
+use crate::store::migrate::OldRule;
+use crate::store::state::State;
 
 /// Returns whether a service records the node on which a revision has last run. This is true for a
 /// single replica with a named volume. Feature level 3 has no other record of such a node.
@@ -40,15 +40,14 @@ fn local_tie<'t, 'a>(ties: &'t [EarlierTie<'a>]) -> Option<(NodeId, &'t EarlierT
 impl State {
     /// Returns whether `apply` records the nodes of a revision's slots.
     pub(in crate::store) fn earlier_records_data_of(&self, service: &Service, revision: &Revision) -> bool {
-        revision.task.has_slot_volumes()
-            || (self.feature_level() >= feature::LOCAL_DATA && is_tied_to_data(service, revision))
+        revision.task.has_slot_volumes() || (!self.follows(OldRule::NoLocalData) && is_tied_to_data(service, revision))
     }
 
     /// Returns the key of a slot in the service's `volume_nodes`. A single replica has the key 1,
     /// because it can be in any slot after scaling down.
     pub(in crate::store) fn earlier_volume_key(&self, service: &Service, slot: Slot) -> Option<u32> {
         let Slot::Replica(number) = slot else { return None };
-        let is_single = service.spec.mode.is_single() && self.feature_level() >= feature::LOCAL_DATA;
+        let is_single = service.spec.mode.is_single() && !self.follows(OldRule::NoLocalData);
         Some(if number != 1 && is_single && !service.spec.task.has_slot_data() { 1 } else { number })
     }
 

@@ -6,8 +6,8 @@ use skep_proto::model::data::{image_volume_path, image_volume_source};
 use skep_proto::model::mount::clean_path;
 use skep_proto::model::{DataMount, Mount, MountKind};
 
-use super::super::{DataClaim, State};
 use super::EarlierView;
+use crate::store::{DataClaim, State};
 
 impl State {
     /// Returns whether a claim is on the volume of an image, and the last report of its node shows that volume.

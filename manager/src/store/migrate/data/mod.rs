@@ -1,10 +1,5 @@
-//! The rules by which `apply` has decided about data up to feature level 5. They are frozen: a stored log
-//! must always lead to the same state. The living rules are in `crate::data`, and share no code with these.
-//!
-//! From level 6, `apply` makes no claim. It still uses this folder to note the nodes of slots, to stamp the
-//! claims of a removed service or node, and to let claims follow a committed move.
-//!
-//! A method of the state that has a living namesake begins with `earlier_`.
+//! The rules by which `apply` has decided about data. A method of the state that has a living namesake in
+//! `crate::data` begins with `earlier_`.
 
 mod binding;
 mod claims;
@@ -16,10 +11,10 @@ mod tie;
 use skep_proto::model::{DataKind, NodeId, Revision, Service, ServiceId, ServiceSpec, TaskSpec};
 
 pub(super) use binding::{is_tied_to_data, prefers_last_node};
-use identity::mark_on;
+pub(super) use identity::mark_on;
 use tie::{EarlierCause, EarlierTie};
 
-use super::state::State;
+use crate::store::State;
 
 /// The data of one revision of a service. The service does not have to exist yet.
 #[derive(Clone, Copy, Debug)]

@@ -4,19 +4,14 @@ use std::collections::BTreeSet;
 
 use skep_proto::model::data::image_volume_path;
 use skep_proto::model::data_mark::DataMark;
-use skep_proto::model::{
-    DataKind, DataMount, DesiredState, Node, NodeId, NodeState, Service, Slot, Task, TaskState, VolumeMove,
-};
+use skep_proto::model::{DataKind, DataMount, DesiredState, Node, Service, Slot, Task, TaskState, VolumeMove};
 
-use super::super::DataClaim;
-use super::super::apply::ApplyContext;
-use super::super::state::State;
-use super::super::task_table::Handle;
 use super::{EarlierCause, EarlierView, mark_on};
-use crate::feature;
-
-/// Maximum number of claims of removed services. The oldest ones are forgotten first.
-const LEFT_CLAIMS_MAX: usize = 16_384;
+use crate::store::DataClaim;
+use crate::store::apply::ApplyContext;
+use crate::store::migrate::OldRule;
+use crate::store::state::State;
+use crate::store::task_table::Handle;
 
 /// Returns whether the program of a task has started.
 fn has_run(task: &Task) -> bool {
@@ -142,6 +137,27 @@ impl State {
             && self.earlier_claimant(claim).is_some_and(|it| self.slot(it.id, claim.slot).any(is_elsewhere))
     }
 
+    /// Returns whether the removal of a service ends the wait in a claim that names it as the rival.
+    pub(in crate::store) fn earlier_ends_wait(&self, removed: &Service, claim: &DataClaim) -> bool {
+        let view = EarlierView::of(self, removed, removed.current());
+        let mut sources = view.written_targets().map(|(mount, _)| view.source_in(&mount, Slot::Replica(1)));
+        claim.slot == Slot::Replica(1) && sources.any(|source| source == claim.source)
+    }
+
+    /// Returns whether a claim outlives its service.
+    pub(in crate::store) fn earlier_is_left_behind(&self, removed: &Service, claim: &DataClaim) -> bool {
+        let is_last_used = || claim.left > 0 || EarlierView::of(self, removed, removed.current()).writes_data_of(claim);
+        let matters = image_volume_path(&claim.source).is_none()
+            || (!claim.stack.is_empty() && self.earlier_has_image_volume(claim) && is_last_used());
+        claim.mark.id.is_some() && matters
+    }
+
+    /// Returns whether a claim follows a move of its volume.
+    pub(in crate::store) fn earlier_is_moved(&self, claim: &DataClaim, it: &VolumeMove) -> bool {
+        self.node(it.source).is_some_and(|node| mark_on(node, &claim.source).is_some())
+            && self.earlier_nodes_with_data(claim).contains(&it.source)
+    }
+
     /// Returns the claims for the slots that an earlier level has bound to a node, and that have no task.
     fn claims_of_idle_slots(&self, node: &Node) -> Vec<DataClaim> {
         let mut all = Vec::new();
@@ -162,6 +178,10 @@ impl State {
 }
 
 impl ApplyContext<'_> {
+    fn makes_claims(&self) -> bool {
+        self.state.follows(OldRule::ApplyMakesClaims) && !self.state.follows(OldRule::NoDataIdentity)
+    }
+
     fn put_claim(&mut self, claim: DataClaim) {
         self.write_claim(claim.key(), Some(claim));
     }
@@ -197,7 +217,7 @@ impl ApplyContext<'_> {
     /// Gives the slot of a new task the claims that it takes over from removed services. So the slot
     /// keeps its rank in a scale-down, also if it must wait for this data.
     pub(in crate::store) fn inherit_claims(&mut self, handle: Handle) {
-        if self.state.feature_level() >= feature::LEADER_CLAIMS {
+        if !self.state.follows(OldRule::ApplyMakesClaims) {
             return;
         }
         let (state, task) = (&*self.state, self.state.tasks.get(handle));
@@ -219,7 +239,7 @@ impl ApplyContext<'_> {
 
     /// Records the data of a task whose state a node has reported.
     pub(in crate::store) fn record_data_of_task(&mut self, handle: Handle) {
-        if self.state.feature_level() == feature::DATA_IDENTITY {
+        if self.makes_claims() {
             let claims = self.state.claims_of_task(self.state.tasks.get(handle), true);
             claims.into_iter().for_each(|claim| self.record(claim));
         }
@@ -229,7 +249,7 @@ impl ApplyContext<'_> {
     /// when a lost node returns soon after its task has started elsewhere.
     pub(in crate::store) fn record_data_of_predecessor(&mut self, handle: Handle) {
         let task = self.state.tasks.get(handle);
-        if self.state.feature_level() == feature::DATA_IDENTITY && task.desired == DesiredState::Remove {
+        if self.makes_claims() && task.desired == DesiredState::Remove {
             let older = self.state.slot(task.service, task.slot).take_while(|other| other.id != task.id);
             let staying = older.filter(|other| other.is_live()).last();
             let claims = staying.map(|other| self.state.claims_of_task(other, false)).unwrap_or_default();
@@ -239,16 +259,11 @@ impl ApplyContext<'_> {
 
     /// Updates the claims after a node has reported other data than `before`.
     pub(in crate::store) fn record_data_of_node(&mut self, before: &Node) {
+        if !self.state.follows(OldRule::ApplyMakesClaims) {
+            return;
+        }
         let Some(node) = self.state.node(before.id).cloned() else { return };
         let marks = &node.description.data.marks;
-        if *marks == before.description.data.marks {
-            return;
-        }
-        self.effects.changed.assignments.insert(node.id);
-        self.freed = true;
-        if self.state.feature_level() >= feature::LEADER_CLAIMS {
-            return;
-        }
         let deleted: BTreeSet<_> = marks.deleted.iter().collect();
         for claim in self.state.claims.on_node(node.id).cloned().collect::<Vec<_>>() {
             let mark = marks.sources.get(&claim.source).filter(|mark| mark.id.is_some() && mark.id == claim.mark.id);
@@ -290,84 +305,5 @@ impl ApplyContext<'_> {
             // The second claim of a slot finds its task stopped already.
             let _ = self.set_desired(task, version, DesiredState::Shutdown);
         }
-    }
-
-    /// Ends the waits for a removed service, so that a later one with its name counts as a new writer. If
-    /// the service has waited itself, the others wait for its rival.
-    fn end_waits_for(&mut self, removed: &Service) {
-        let name = removed.spec.name.folded();
-        let view = EarlierView::of(self.state, removed, removed.current());
-        let sources = view.written_targets().map(|(mount, _)| view.source_in(&mount, Slot::Replica(1)));
-        let claims = sources.flat_map(|source| self.state.claims.on_slot(&source, Slot::Replica(1)));
-        for claim in claims.filter(|claim| claim.rival == name).cloned().collect::<Vec<_>>() {
-            let own = self.state.claims.get(&claim.source, claim.slot, &name);
-            let rival = own.map(|own| own.rival.clone()).filter(|rival| *rival != claim.service).unwrap_or_default();
-            let is_kept = !rival.is_empty() || claim.node != DataClaim::ANY_NODE;
-            self.write_claim(claim.key(), is_kept.then_some(DataClaim { rival, ..claim }));
-        }
-    }
-
-    /// Keeps the claims of a removed service on its files, so that a later service finds them.
-    pub(in crate::store) fn leave_claims(&mut self, removed: &Service) {
-        self.end_waits_for(removed);
-        let claims: Vec<DataClaim> = self.state.claims.of_service(&removed.spec.name.folded()).cloned().collect();
-        for claim in claims {
-            // No other service can mount an anonymous volume, but the next deploy of its stack must know of it.
-            let is_last_used =
-                || claim.left > 0 || EarlierView::of(self.state, removed, removed.current()).writes_data_of(&claim);
-            let matters = image_volume_path(&claim.source).is_none()
-                || (!claim.stack.is_empty() && self.state.earlier_has_image_volume(&claim) && is_last_used());
-            // A service that has waited for a rival has never used the rival's data. If the rival has
-            // none, the data is from an earlier service with this name.
-            let is_rivals =
-                self.state.claims.of_service(&claim.rival).any(|it| it.source == claim.source && it.mark.id.is_some());
-            let is_kept = claim.mark.id.is_some() && !is_rivals && matters;
-            let left = DataClaim { left: self.state.index, rival: String::new(), ..claim };
-            self.write_claim(left.key(), is_kept.then_some(left));
-        }
-        if self.state.claims.iter().len() > LEFT_CLAIMS_MAX {
-            let is_left = |claim: &DataClaim| self.state.service_by_name(&claim.service).is_none();
-            let left = self.state.claims.iter().filter(|claim| is_left(claim));
-            let mut left: Vec<_> = left.map(|claim| (claim.left, claim.key())).collect();
-            left.sort_unstable();
-            left.truncate(left.len().saturating_sub(LEFT_CLAIMS_MAX));
-            left.into_iter().for_each(|(_, key)| self.write_claim(key, None));
-        }
-    }
-
-    /// Records in the claims of a removed node since when it is gone. The slots of global services end
-    /// with their node.
-    pub(in crate::store) fn orphan_claims(&mut self, removed: &Node) {
-        let lost_at = if removed.status.state == NodeState::Down { removed.status.since } else { self.at };
-        for claim in self.state.claims.on_node(removed.id).cloned().collect::<Vec<_>>() {
-            let is_kept = matches!(claim.slot, Slot::Replica(_));
-            self.write_claim(claim.key(), is_kept.then_some(DataClaim { lost_at, ..claim }));
-        }
-    }
-
-    /// Lets the claims and the marks follow the volumes of a committed move.
-    pub(in crate::store) fn move_claims(&mut self, it: &VolumeMove) {
-        for name in &it.volumes {
-            let Some(old) = self.state.node(it.source).and_then(|node| mark_on(node, name)) else { continue };
-            let generation = old.generation.saturating_add(1);
-            let is_moved = |claim: &&DataClaim| {
-                self.state.earlier_nodes_with_data(claim).contains(&it.source) && matches!(claim.slot, Slot::Replica(_))
-            };
-            let claims: Vec<DataClaim> = self.state.claims.on_source(name).filter(is_moved).cloned().collect();
-            let hostname = self.hostname(it.target);
-            for claim in claims {
-                let mark = DataMark { generation, ..claim.mark };
-                self.put_claim(DataClaim { node: it.target, hostname: hostname.clone(), mark, ..claim });
-            }
-            if old.id.is_some() {
-                self.edit_node_quietly(it.target, |target| {
-                    target.description.data.marks.sources.insert(name.clone(), DataMark { generation, ..old });
-                });
-            }
-        }
-    }
-
-    fn hostname(&self, node: NodeId) -> String {
-        self.state.node(node).map(|node| node.description.hostname.clone()).unwrap_or_default()
     }
 }

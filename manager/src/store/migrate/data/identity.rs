@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use skep_proto::model::data_mark::DataMark;
 use skep_proto::model::{DataKind, Mode, Node, NodeId, NodeState, Service, Slot, Task};
 
-use super::super::state::State;
-use super::super::{DataClaim, VolumeUser};
 use super::EarlierView;
+use crate::store::state::State;
+use crate::store::{DataClaim, VolumeUser};
 
 /// Returns the mark that a node has reported for a source, or `None` if it is unknown.
 pub(in crate::store) fn mark_on(node: &Node, source: &str) -> Option<DataMark> {

@@ -10,10 +10,10 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::template::TaskValues;
 use skep_proto::model::{DataKind, DataMount, Moment, NodeId, Service, ServiceSpec, Slot, TaskId};
 
-use super::super::{DataClaim, State};
 use super::EarlierView;
 use super::identity::mark_on;
-use crate::feature;
+use crate::store::migrate::OldRule;
+use crate::store::{DataClaim, State};
 
 /// Decides where a slot finds one of the sources that it writes.
 #[derive(Clone, Debug)]
@@ -97,7 +97,7 @@ impl<'a> EarlierView<'a> {
             return Some(EarlierCause::Moved);
         }
         // A user who changes a mount of a single service names the new source on purpose.
-        stack_of(&self.spec.labels).filter(|_| self.state.feature_level() < feature::LEADER_CLAIMS)?;
+        stack_of(&self.spec.labels).filter(|_| self.state.follows(OldRule::ApplyMakesClaims))?;
         let replaced = |slot| self.replaced_claim(source, target, slot, &|_| false);
         // A further replica must not make the decision for which the first one waits.
         let is_further = matches!(slot, Slot::Replica(2..)) && !mount.is_per_slot;

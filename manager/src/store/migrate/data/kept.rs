@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use skep_proto::model::{DataKind, KeptVolumes, Mode, NodeId, Service, ServiceSpec, Slot, Task, TaskSpec, TaskState};
 
-use super::super::state::State;
 use super::EarlierView;
 use super::binding::prefers_last_node;
-use crate::feature;
+use crate::store::migrate::OldRule;
+use crate::store::state::State;
 
 /// Maximum number of sources in one record. One common source is enough to match a new service.
 const NAMES_MAX: usize = 4;
@@ -37,7 +37,7 @@ impl EarlierView<'_> {
     pub(super) fn node_that_keeps(&self, name: &str, slot: u32) -> Option<(bool, NodeId)> {
         let own_name = self.spec.name.folded();
         let mut found = Vec::new();
-        for node in self.state.data.nodes_that_keep(name).filter_map(|id| self.state.node(id)) {
+        for node in self.state.nodes().filter(|node| !node.status.kept_volumes.is_empty()) {
             let is_gone = matches!(node.description.data.kind(name), Some(DataKind::Missing | DataKind::Old));
             for kept in node.status.kept_volumes.iter().filter(|_| !is_gone) {
                 let is_own = kept.service == own_name;
@@ -54,7 +54,7 @@ impl EarlierView<'_> {
 impl State {
     /// Returns the record that each node must keep when this service is removed.
     pub(in crate::store) fn volumes_to_keep(&self, service: &Service) -> BTreeMap<NodeId, KeptVolumes> {
-        let (mut names, slots) = if self.feature_level() >= feature::LOCAL_DATA {
+        let (mut names, slots) = if !self.follows(OldRule::NoLocalData) {
             (source_names(&service.spec.task), self.homes(service))
         } else {
             self.homes_at_level_3(service)

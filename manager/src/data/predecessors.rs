@@ -1,0 +1,41 @@
+//! Finds the tasks of removed services that may still write the data of their successor.
+
+use std::collections::BTreeSet;
+
+use skep_proto::model::data::image_volume_path;
+use skep_proto::model::{NodeId, Service, Slot, TaskSpec};
+
+use crate::store::State;
+
+/// Returns the sources that tie tasks to their nodes, with their placeholders.
+fn source_names(task: &TaskSpec) -> Vec<String> {
+    let is_per_slot = task.has_slot_data();
+    let mounts = task.data_mounts().filter(|mount| if is_per_slot { mount.is_per_slot } else { mount.is_written });
+    mounts.map(|mount| mount.source).collect()
+}
+
+/// Returns whether a name means the same source in all services.
+fn is_same_in_all_services(name: &str) -> bool {
+    !name.contains(".Service.")
+}
+
+impl State {
+    /// Returns the node and the slot of each unfinished task of a removed service that wrote to this
+    /// service's data. Such a task may still write to it.
+    #[must_use]
+    pub fn slots_of_predecessors(&self, service: &Service) -> BTreeSet<(NodeId, Slot)> {
+        if self.removed_services().next().is_none() {
+            return BTreeSet::new();
+        }
+        let names = source_names(&service.spec.task);
+        let has_image_volume =
+            self.claims().of_service(&service.spec.name.folded()).any(|it| image_volume_path(&it.source).is_some());
+        let is_predecessor = |other: &&Service| {
+            let is_same = |name: &String| other.spec.name == service.spec.name || is_same_in_all_services(name);
+            source_names(&other.spec.task).iter().any(|name| is_same(name) && names.contains(name))
+                || (has_image_volume && other.spec.name == service.spec.name)
+        };
+        let tasks = self.removed_services().filter(is_predecessor).flat_map(|other| self.tasks_of(other.id));
+        tasks.filter(|task| task.holds_resources()).filter_map(|task| Some((task.node?, task.slot))).collect()
+    }
+}
