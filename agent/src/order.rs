@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use skep_proto::model::stop::{LONG_GRACE, LONG_GRACE_LABEL};
 use skep_proto::model::{NodeId, PortConfig, ServiceId, TaskId, TaskSpec};
 
 /// The data that is shared by all tasks with the same service and spec version. The data is stored
@@ -28,6 +30,11 @@ impl Template {
     #[must_use]
     pub fn key(&self) -> TemplateKey {
         (self.service, self.spec_version)
+    }
+
+    /// Returns the grace period for a program that handles its stop signal, if the leader allows a longer one.
+    pub(crate) fn long_grace(&self) -> Option<Duration> {
+        self.service_labels.contains_key(LONG_GRACE_LABEL).then_some(LONG_GRACE)
     }
 }
 

@@ -28,6 +28,12 @@ pub const KEPT_IMAGE: &str = "skep.kept.image";
 /// The last start of a task on the volume, in milliseconds since 1970.
 pub const KEPT_USED_AT: &str = "skep.kept.used-at";
 
+/// Not empty while only tasks of a service with several replicas have used the volume.
+pub const KEPT_BY_REPLICA: &str = "skep.kept.replica";
+
+/// The value of [`KEPT_BY_REPLICA`] for a volume that the next replica does not get.
+pub const USED_ONCE: &str = "once";
+
 /// A summary of the files that came from the image, as `COUNT:TIMES`.
 pub const INITIAL_FILES: &str = "skep.kept.initial-files";
 

@@ -53,7 +53,6 @@ pub(crate) struct ServiceSummary {
     pub is_asleep: bool,
     pub warnings: Vec<String>,
     pub left_files: Vec<String>,
-    pub left_image_files: String,
     pub symptoms: Vec<pb::Symptom>,
 }
 
@@ -73,7 +72,6 @@ impl From<pb::ServiceEntry> for ServiceSummary {
             desired: run.unwrap_or(entry.desired),
             warnings: entry.warnings,
             left_files: entry.left_files,
-            left_image_files: entry.left_image_files,
             symptoms: entry.symptoms,
             is_done: false,
             is_asleep: entry.is_asleep,

@@ -161,10 +161,10 @@ fn several_replicas_keep_their_files_in_an_update_and_leave_them_in_a_drain() {
     let drain = docker(manager, &format!("node update --availability drain {home}"));
     assert_eq!(drain.code, 0, "{drain:?}");
     expect_stops(manager, &[0; 3]);
-    wait_for_value("the note without a problem", (0, true), || {
-        let problems = skep(manager, "problems");
-        (problems.code, problems.err.contains(&format!("left files in anonymous volume /data on node {home}")))
-    });
+    wait_for_value("the end of all problems", 0, || skep(manager, "problems").code);
+    // The volumes go with the last tasks that have used them.
+    skep(manager, "swarm update --task-history-limit 1").ok();
+    wait_for_value("the removal of the left volumes", "", || skep(&swarm.machines[1], "volume ls -q").ok());
 }
 
 #[test]

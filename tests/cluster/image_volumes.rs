@@ -137,3 +137,36 @@ fn unwritten_volume_of_the_image_goes_with_its_task() {
     skep(&machine, "service rm db").ok();
     wait_for_value("the removal of the volume", 0, || rows(&machine).len());
 }
+
+#[test]
+fn written_anonymous_volume_of_the_file_is_data_for_a_single_replica() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = with_image(&network);
+    let file = machine.scratch("compose.yaml");
+    let deploy = |name: &str, replicas: u32, version: u32| {
+        let text = format!(
+            "services: {{app: {{image: pg, command: [sh, -c, 'echo r >>/app/rows; exec sleep 999'], tmpfs: /pg/data, \
+             volumes: [/app], environment: [V={version}], stop_grace_period: 1ms, \
+             deploy: {{replicas: {replicas}, update_config: {{monitor: 1ms}}}}}}}}"
+        );
+        fs::write(&file, text).unwrap();
+        skep(&machine, &format!("stack deploy -c {} {name}", file.display()))
+    };
+    for version in 1..=2 {
+        deploy("one", 1, version).ok();
+        wait_for_value("the rows of the single replica", [version as usize], || rows(&machine));
+    }
+    let refusal = deploy("one", 2, 2).refused(1);
+    assert!(refusal.contains("anonymous volume /app") && refusal.contains("--allow-new-data=app"), "{refusal}");
+    skep(&machine, "service scale one_app=2").refused(1);
+
+    for (version, expected) in [(1, &[1, 1, 2][..]), (2, &[1, 1, 1, 1, 2])] {
+        deploy("two", 2, version).ok();
+        wait_for_value("a new volume for each replica", expected, || rows(&machine));
+    }
+    skep(&machine, "stack rm one two").ok();
+    wait_for_value("the removal of the replicas' volumes", [2], || rows(&machine));
+}

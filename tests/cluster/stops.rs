@@ -69,3 +69,34 @@ fn connection_to_a_lost_node_ends_when_the_replacement_is_ready() {
     swarm.network.cable(worker, false);
     wait_for("the end of the connection", SOON, || manager.skep(&["service", "logs", "worker"]).out.find("ended"));
 }
+
+#[test]
+fn program_of_a_stack_gets_more_time_only_if_it_handles_its_signal() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = &single(&network);
+    let file = machine.scratch("compose.yaml");
+    let working = r#"command: [sh, -c, 'trap "sleep 13; echo finished; exit" TERM; echo ready; sleep 999 & wait']"#;
+    let services = [
+        ("slow", working),
+        ("init", &format!("{working}, init: true")),
+        ("deaf", "command: [sleep, '999']"),
+        ("written", &format!("{working}, stop_grace_period: 10s")),
+    ];
+    let line = |(name, keys): (&str, &str)| {
+        format!("  {name}: {{image: tools, {keys}, deploy: {{update_config: {{monitor: 1ms}}}}}}\n")
+    };
+    std::fs::write(&file, format!("services:\n{}", services.map(line).concat())).unwrap();
+    machine.skep(&["stack", "deploy", "-c", &file.display().to_string(), "a"]).ok();
+    let count = |word: &str| machine.skep(&["stack", "logs", "a"]).out.matches(word).count();
+    wait_for("the handlers", SOON, || (count("ready") == 3).then_some(()));
+    machine.skep(&["service", "scale", "a_slow=0", "a_init=0", "a_deaf=0", "a_written=0"]).ok();
+    wait_for("the end of two shutdowns", SOON, || (count("finished") == 2).then_some(()));
+    let kills = || {
+        let timeline = machine.skep(&["timeline", "a"]).out;
+        services.map(|(name, _)| timeline.contains(&format!("a_{name}.1 was killed, because it still ran 10s")))
+    };
+    wait_for("the kills in the timeline", SOON, || (kills() == [false, false, true, true]).then_some(()));
+}

@@ -108,6 +108,15 @@ fn build_dies_before_a_database_on_one_gigabyte() {
 
 #[test]
 #[ignore = "takes minutes; `tests/run --all` runs it"]
+fn web_workers_die_before_a_database_and_the_node() {
+    let Some(files) = VmFiles::find() else { return };
+    let (skep, script) = (files::skep(), concat!(include_str!("guest/lib"), include_str!("guest/leak")));
+    let guest = Guest { name: "leak", programs: &[("skep", &*skep)], script, disk: None };
+    assert_all_passed(&machine::run(&files, &guest));
+}
+
+#[test]
+#[ignore = "takes minutes; `tests/run --all` runs it"]
 fn networks_work_with_wireguard_and_without_ipvs() {
     let Some(files) = VmFiles::find() else { return };
     let skep = files::skep();

@@ -12,6 +12,7 @@
 mod admission;
 mod delivery;
 mod halt;
+mod left;
 mod owners;
 mod scratch;
 mod shared;
@@ -71,10 +72,13 @@ struct InventoryState {
     /// Whether the managers know data by its identity.
     has_bindings: AtomicBool,
     storing: Mutex<Option<JoinHandle<()>>>,
+    removing: Mutex<Option<JoinHandle<()>>>,
     probes: SharedProbes,
     tasks: Mutex<TaskDataTable>,
     /// The owners that empty volumes had on lost nodes.
     lost_owners: Mutex<BTreeMap<String, pb::DirectoryOwner>>,
+    /// The volumes that replicas have left, once the managers have named them.
+    left: Mutex<Option<Vec<pb::LeftVolume>>>,
 }
 
 impl Inventory {
@@ -88,9 +92,11 @@ impl Inventory {
             shared,
             has_bindings,
             storing,
+            removing: Mutex::default(),
             probes,
             tasks,
             lost_owners,
+            left: Mutex::default(),
         }))
     }
 
@@ -110,6 +116,7 @@ impl Inventory {
         });
         self.0.containers.volumes().bind(copies.collect());
         self.0.lost_owners.lock().clone_from(&bound.owners);
+        *self.0.left.lock() = Some(bound.left.clone());
         self.0.has_bindings.store(true, Ordering::Relaxed);
         self.store_bindings();
         self.check_now();
@@ -120,6 +127,16 @@ impl Inventory {
         let (volumes, mut storing) = (self.0.containers.volumes().clone(), self.0.storing.lock());
         if volumes.has_unstored_bindings() && storing.as_ref().is_none_or(JoinHandle::is_finished) {
             *storing = Some(spawn_blocking(move || volumes.store_bindings()));
+        }
+    }
+
+    /// Begins to remove the volumes that replicas have left. No report waits for that.
+    fn remove_left_volumes(&self) {
+        let (volumes, mut removing) = (self.0.containers.volumes().clone(), self.0.removing.lock());
+        if let Some(listed) = self.0.left.lock().clone()
+            && removing.as_ref().is_none_or(JoinHandle::is_finished)
+        {
+            *removing = Some(spawn_blocking(move || left::remove(&volumes, &listed)));
         }
     }
 
@@ -161,6 +178,7 @@ impl Inventory {
         self.0.delivery.set_sent(&self.0.reported.lock());
         for round in 0.. {
             self.store_bindings();
+            self.remove_left_volumes();
             let read = self.0.delivery.begin_read();
             let data = self.read(Some(round)).await;
             if data != *self.0.reported.lock() {

@@ -44,6 +44,7 @@ pub mod firewall;
 mod history;
 mod image_copy;
 mod inventory;
+mod kill_order;
 mod load;
 mod machine_load;
 mod manager;

@@ -66,7 +66,7 @@ pub fn add_options(
     spec.dns_options.clone_from(&wanted.dns_options);
     spec.sysctls.extend(wanted.sysctls.clone());
     (spec.terminal, spec.init) = (wanted.tty, wanted.init);
-    (spec.shm_bytes, spec.oom_score_adj) = (wanted.shm_bytes, wanted.oom_score_adj);
+    spec.shm_bytes = wanted.shm_bytes;
     spec.stdin = if wanted.open_stdin { StdinMode::Open } else { StdinMode::Null };
     let ulimit =
         |limit: &model::container::Ulimit| Ulimit { name: limit.name.clone(), soft: limit.soft, hard: limit.hard };
@@ -92,6 +92,7 @@ pub fn add_options(
     let host_ports = order.template.ports.iter().filter(|port| port.mode == model::PublishMode::Host);
     config.exposed_ports.extend(host_ports.map(|port| format!("{}/{}", port.target, port.protocol)));
     config.stop_timeout = Some(wanted.stop_grace);
+    config.long_stop_timeout = order.template.long_grace();
     wanted.mounts.iter().try_for_each(|mount| add_mount(config, mount, order, node))
 }
 

@@ -10,6 +10,7 @@ mod sources;
 mod stop_signals;
 mod task_logs;
 
+use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,12 +31,13 @@ use skep_runtime::{ContainerId, ContainerStatus, Runtime, RuntimeError};
 use tonic::transport::Channel;
 
 use self::image_volumes::UnstartedTasks;
-use self::stop_signals::StopSignals;
+use self::stop_signals::{SIGKILL, StopSignals};
 use super::cluster_images::ImageExchange;
 use super::container::{container_id, exited, pinned_or_own, recovered, spec, started, task_id};
 use super::describe::{describe, machine_hostname, read_machine_facts};
 use super::image_copy::ImageReceiver;
 use super::inventory::{Inventory, WriterPhase};
+use super::kill_order;
 use super::supervisor::{Supervisor, TaskSettings};
 use super::units::is_unstarted_with_units;
 use super::volume_moves::VolumeMover;
@@ -146,6 +148,7 @@ impl RuntimeExecutor {
         let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
         self.supervisor.configure(&mut config, order, &hostname)?;
         self.add_kept_volumes(order, &mut config).await?;
+        config.spec.oom_score_adj = kill_order::score(&order.template, &self.declared_paths(&config.spec.image));
         self.share_namespaces(&order.template.spec, &mut config.spec.namespaces)?;
         let mut steps =
             pre_start::containers(order, &mut config, &hostname).map_err(|error| invalid(Box::new(error)))?;
@@ -182,6 +185,26 @@ impl RuntimeExecutor {
         }
     }
 
+    /// Returns the grace period in the spec of a task.
+    fn own_grace(&self, task: TaskId) -> Duration {
+        let container = self.containers.get(container_id(&self.runtime, task).as_str());
+        container.ok().and_then(|container| container.config.stop_timeout).unwrap_or(STOP_GRACE_DEFAULT)
+    }
+
+    /// Kills a program after the grace period in its spec, unless it handles its signal and may have `longest`.
+    async fn kill_unless_working(&self, task: TaskId, longest: Duration) -> Infallible {
+        let (id, grace) = (container_id(&self.runtime, task), self.own_grace(task));
+        if grace < longest {
+            tokio::time::sleep(grace).await;
+            if !self.runtime.handles_stop_signal(&id) {
+                self.signals.shorten(task, grace);
+                // The program may have ended just now. After another error, the longer time applies.
+                let _ = self.runtime.signal(&id, SIGKILL).await;
+            }
+        }
+        std::future::pending().await
+    }
+
     /// Runs the pre-stop hooks of a task, and sends the stop signal to the task's program.
     async fn stop_program(
         &self,
@@ -196,7 +219,10 @@ impl RuntimeExecutor {
             self.supervisor.before_stop(task, hook_time).await;
             self.signals.record(task, grace);
         }
-        let stopped = self.containers.stop(id.as_str(), StopRequest { signal: None, timeout: Some(grace) }).await;
+        let stopped = tokio::select! {
+            stopped = self.containers.stop(id.as_str(), StopRequest { signal: None, timeout: Some(grace) }) => stopped,
+            never = Box::pin(self.kill_unless_working(task, grace)) => match never {},
+        };
         self.supervisor.ended(task);
         let exit = match stopped {
             Ok(_) => self
@@ -256,8 +282,7 @@ impl RuntimeExecutor {
             return self.exit(task).await;
         }
         self.supervisor.note_failure(task, &reason);
-        let grace = self.containers.get(id.as_str()).ok().and_then(|container| container.config.stop_timeout);
-        let grace = grace.unwrap_or(STOP_GRACE_DEFAULT);
+        let grace = self.own_grace(task);
         self.networks.close_ports(task);
         while let Err(error) = self.stop_program(task, grace, grace).await {
             tracing::warn!(task.id = %task, error = %skep_proto::chain::chain(&error), "a failed task cannot be stopped; will try again");
@@ -385,9 +410,10 @@ impl Executor for RuntimeExecutor {
     /// container has an idle process that waits for the start command. The idle process exits only
     /// when the container is removed.
     async fn stop(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
-        self.stop_steps(task, grace).await?;
+        let own_grace = self.own_grace(task).min(grace);
+        self.stop_steps(task, own_grace).await?;
         self.unstarted.forget(task);
-        let hook_time = self.networks.drain(task, grace).await;
+        let hook_time = self.networks.drain(task, own_grace).await;
         let exit = self.stop_program(task, hook_time, grace).await?;
         // A container that was never started holds its generic resources until it is removed.
         // Remove it now, because it has no logs to keep.
@@ -484,6 +510,7 @@ impl Executor for RuntimeExecutor {
     async fn recover_volumes(&self, started: &[TaskOrder]) {
         started.iter().for_each(|order| self.follow_logs(order, self.kept_logs(order.task)));
         self.keep_lost_volumes(started).await;
+        self.keep_earlier_mounts(started).await;
     }
 
     async fn measure(&self, probe: &pb::UsageProbe) -> Option<pb::TaskUsage> {

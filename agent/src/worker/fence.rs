@@ -110,7 +110,7 @@ impl Worker {
         }
         let held = self.tasks.get(&id);
         let template = held.and_then(|held| self.template(held));
-        let grace = template.map_or(STOP_GRACE_DEFAULT, |template| template.spec.container.stop_grace);
+        let grace = template.map_or(STOP_GRACE_DEFAULT, |it| it.long_grace().unwrap_or(it.spec.container.stop_grace));
         // Shorten the grace period if the agent notices the disconnect timeout late. The grace
         // period begins when the timeout expires, so a part of it may have passed already.
         let after = template.and_then(|template| template.spec.on_disconnect.stops_after());

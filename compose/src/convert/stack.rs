@@ -2,7 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_proto::model::container::STOP_GRACE_DEFAULT;
+use skep_proto::model::moment::millis;
+use skep_proto::model::stack::PULL_POLICY_LABEL;
 use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL};
+use skep_proto::model::stop::WRITTEN_GRACE_LABEL;
 use skep_proto::model::{ServiceName, ServiceSpec};
 use skep_proto::pb;
 
@@ -235,6 +239,7 @@ impl<'a> Converter<'a> {
         self.resources(service, &deploy, &mut task)?;
         let mut labels = self.labels(deploy.get("labels"))?;
         labels.extend(task.container.iter().map(|container| (IMAGE_LABEL.to_owned(), container.image.clone())));
+        labels.extend(labels_for_defaults(service)?);
         let (mut ports, port_places) = ports::ports(service.get("ports"), &mut self.remarks)?;
         let bytes = size_of::<pb::StackService>() + ports.len() * size_of::<(pb::PortConfig, Place)>();
         self.budget.spend(bytes, service.own.place)?;
@@ -313,4 +318,16 @@ impl<'a> Converter<'a> {
             self.remarks.notice(field.place, format!("{:?} has no effect: {reason}", field.key));
         }
     }
+}
+
+/// Returns the labels for the keys that turn a default off, and that a spec has no field for.
+fn labels_for_defaults(service: &Fields<'_>) -> Result<Vec<(String, String)>> {
+    let mut labels = Vec::new();
+    if service.get("pull_policy").text().is_ok_and(|text| text == "always") {
+        labels.push((PULL_POLICY_LABEL.to_owned(), "always".to_owned()));
+    }
+    if service.get("stop_grace_period").duration_ms()? == Some(millis(STOP_GRACE_DEFAULT)) {
+        labels.push((WRITTEN_GRACE_LABEL.to_owned(), "true".to_owned()));
+    }
+    Ok(labels)
 }

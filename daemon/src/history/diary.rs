@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use skep_manager::history::DiaryKeeper;
 use skep_manager::store::{ChangedObjects, Store, Topics};
 use skep_manager::{Manager, sys};
+use skep_proto::model::Moment;
 use skep_proto::pb::{DiaryEntry, DiaryKind};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -65,9 +66,11 @@ async fn follow(router: &Router, store: &Store) {
     let mut changed = everything();
     // A manager that has just started has no leader either, but has not lost one.
     let mut had_leader = None;
+    let mut last_kill = Moment(0);
     while current_store(router).await.is_some_and(|current| current.is_same(store)) {
         let began = Instant::now();
         let mut entries = keeper.news(&store.read(), &changed, sys::now());
+        entries.extend(store.leader_state().kills_after(last_kill).into_iter().inspect(|it| last_kill = Moment(it.at)));
         // In a large swarm, the diary must take only a small share of the time.
         let pause = (began.elapsed() * 50).clamp(PAUSE, IDLE_TIME);
         let contact = *router.gate.contact().borrow();
@@ -94,6 +97,7 @@ async fn follow(router: &Router, store: &Store) {
             // The state still has most facts when the disk has room again.
             sleep(IDLE_TIME).await;
             keeper = DiaryKeeper::default();
+            last_kill = Moment(0);
             changed = everything();
         }
     }

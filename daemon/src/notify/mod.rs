@@ -9,6 +9,7 @@
 //! - **Why not a loop of the manager?** The rules of problems are a client of the public API, which
 //!   applies the rights of each caller.
 
+mod kills;
 mod message;
 mod run;
 mod tracker;

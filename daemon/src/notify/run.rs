@@ -16,6 +16,7 @@ use skep_proto::pb::{NotifyState, ProblemSeverity, SwarmProblem};
 use skep_proto::sys::essential;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::kills::PostedKills;
 use super::message::{MessageSource, compose};
 use super::tracker::ProblemTracker;
 use crate::grpc::router::Router;
@@ -66,6 +67,7 @@ struct Notifier {
     /// The term in which `tracker` has made its observations.
     term: u64,
     tracker: ProblemTracker,
+    kills: PostedKills,
     sender: EventSender,
 }
 
@@ -77,6 +79,7 @@ impl Notifier {
             own_sender: EventSender::default(),
             term: 0,
             tracker: ProblemTracker::new(Instant::now()),
+            kills: PostedKills::new(sys::now() - PERIOD),
             sender: EventSender::default(),
         }
     }
@@ -103,7 +106,10 @@ impl Notifier {
         let effort = began.elapsed();
         let mut state = store.read().notify().clone();
         self.tracker.observe(&mut state, &found, Instant::now(), sys::now().0);
+        let mut kills = self.kills.clone();
+        kills.observe(&mut state, store.leader_state().kills_after(kills.until));
         if save(store, state).await {
+            self.kills = kills;
             let mut state = store.read().notify().clone();
             self.sender.deliver(store, source, &mut state).await;
             save(store, state).await;

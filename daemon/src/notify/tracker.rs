@@ -74,12 +74,12 @@ impl ProblemTracker {
     }
 }
 
-fn add_event(state: &mut NotifyState, change: ProblemChange, problem: SwarmProblem, at: u64) {
+pub(super) fn add_event(state: &mut NotifyState, change: ProblemChange, problem: SwarmProblem, at: u64) {
     if state.outbox.len() >= OUTBOX_MAX {
         return;
     }
     state.open.retain(|open| open.id != problem.id);
-    if change != ProblemChange::Ended {
+    if matches!(change, ProblemChange::Began | ProblemChange::Worsened) {
         state.open.push(SwarmProblem { reason: String::new(), advice: String::new(), ..problem.clone() });
     }
     state.last_number += 1;

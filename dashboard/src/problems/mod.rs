@@ -55,8 +55,7 @@ pub fn list_problems(daemon: ApiLink) -> BoxFuture<'static, Result<pb::ProblemLi
         found.sort_by_key(|problem| problem.tone);
         view.outage.get().cloned().map_or(Ok(()), Err)?;
         let problems = found.into_iter().map(Finding::into_message).collect();
-        let left_files = services.iter().map(|it| it.left_image_files.clone()).filter(|note| !note.is_empty());
-        Ok(pb::ProblemList { problems, notes: left_files.collect() })
+        Ok(pb::ProblemList { problems, notes: Vec::new() })
     })
 }
 

@@ -53,6 +53,9 @@ pub struct ContainerConfig {
     pub publish_all: bool,
     /// Time between the stop signal and SIGKILL. `None` means 10 seconds.
     pub stop_timeout: Option<Duration>,
+    /// Replaces `stop_timeout` at a shutdown of the machine, if the program handles its stop signal.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub long_stop_timeout: Option<Duration>,
     /// The log driver. When the engine creates the container, it adds the defaults of the daemon,
     /// and sets the log in `spec`. `None` leaves `spec` as it is.
     pub log: Option<LogChoice>,

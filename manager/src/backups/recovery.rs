@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::source_text;
-use skep_proto::model::{Moment, NodeId, NodeState, Seed, ServiceId, Slot};
+use skep_proto::model::{Moment, NodeId, NodeState, Seed, ServiceId, Slot, Task, TaskState, TaskStatus};
 use skep_proto::pb;
 
 use super::SnapshotError;
@@ -15,7 +15,7 @@ use super::restore::RestoreDraft;
 use crate::data::rebind::rebind;
 use crate::requests::single_writer::count_single_writers;
 use crate::requests::{FreeDisks, lookup};
-use crate::store::{Change, DataClaim, State};
+use crate::store::{Change, DataClaim, ObservedStatus, State};
 
 /// A machine that is down or was removed. It may have been a member under several ids.
 #[derive(Debug)]
@@ -58,6 +58,20 @@ impl LostNode {
         self.ids.iter().flat_map(|id| state.claims_needed_on(*id)).collect()
     }
 
+    /// Returns the tasks that may still write a database on shared storage.
+    fn shared_databases<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a Task> {
+        let tasks = self.ids.iter().flat_map(|id| state.tasks_on(*id));
+        tasks.filter(|task| task.holds_resources() && state.writes_shared_database(task))
+    }
+
+    /// Returns the change that lets the databases on shared storage start elsewhere.
+    pub(super) fn release_databases(&self, state: &State, now: Moment) -> Option<Change> {
+        let status = TaskStatus::new(TaskState::Orphaned, now, "node recovered");
+        let ended = |task: &Task| ObservedStatus { task: task.id, node: None, status: status.clone() };
+        let all = Vec::from_iter(self.shared_databases(state).map(ended));
+        (!all.is_empty()).then_some(Change::Report(all))
+    }
+
     /// Returns the names of the records whose data services need. Some of them only read it.
     pub(super) fn records(&self, state: &State) -> Vec<String> {
         let written = self.claims(state).into_iter().filter_map(|claim| claim.mark.id);
@@ -97,7 +111,13 @@ impl RecoveryDraft<'_> {
             }
         }
         let empty = self.add_remaining(&mut plan, failures);
-        if self.node.ids.iter().any(|id| count_single_writers(self.state, *id) > 0) {
+        let released =
+            Vec::from_iter(self.node.shared_databases(self.state).filter_map(|it| self.state.service(it.service)));
+        for name in released.iter().map(|it| &it.spec.name) {
+            plan.notices.push(format!("service {name} starts on another node, with its files on shared storage"));
+            plan.services.push(name.to_string());
+        }
+        if self.node.ids.iter().map(|id| count_single_writers(self.state, *id)).sum::<usize>() > released.len() {
             plan.notices.push(format!(
                 "a task with `on_disconnect` may still run on node {0}, and its replacement waits; if the machine is off, \
                  run `skep node rm --force {0}`",

@@ -185,7 +185,7 @@ impl State {
             }
         }
         let given_up = pb::CopyEvent::list(&self.given_up_copies(node));
-        pb::BoundCopies { copies, given_up, restored, owners: self.lost_owners(node) }
+        pb::BoundCopies { copies, given_up, restored, owners: self.lost_owners(node), left: self.left_volumes(node) }
     }
 
     /// Returns whether a slot of the service has left files on the disk of a node.

@@ -3,15 +3,12 @@
 //! A replica with an empty copy fails over, because most such copies stay empty. The managers learn of a first file
 //! only when the node returns. The replica may have written other files by then, so the user must choose.
 
-use std::collections::BTreeSet;
-
-use skep_common::kept_volume::KEPT_SERVICE_ID;
-use skep_proto::model::data::{image_volume_source, source_text};
+use prost::Message;
+use skep_proto::model::data::{ImageVolumeSource, source_text};
 use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::{DataMount, Node, NodeId, Service, Slot, Task, TaskState};
+use skep_proto::pb;
 
-use super::explain::cache_cure;
-use super::warnings::names;
 use super::{DataView, mark_on};
 use crate::store::State;
 
@@ -30,30 +27,32 @@ impl State {
         self.slots(service.id).filter_map(of_slot).collect()
     }
 
-    /// Names the nodes on which several replicas have left files in a volume of their image. No task waits for them.
-    pub(crate) fn left_image_files(&self, service: &Service) -> Option<String> {
-        let view = Some(DataView::of(self, service, service.current())).filter(DataView::has_several_replicas);
-        // With start-first, each release leaves such files, as the warning about the `VOLUME` has said.
-        let view = view.filter(|_| !service.spec.update.start_first)?;
-        let prefix = image_volume_source(service.id, "");
-        let mut sources = self.reported_sources(&prefix).filter(|it| !view.is_cache(&it[prefix.len()..]));
-        sources.find_map(|source| {
-            let is_left = |node: &NodeId| {
-                let is_elsewhere = |task: &Task| task.is_live() && task.node.is_some_and(|other| other != *node);
-                view.slots_with_files(*node, source).any(|slot| self.slot(service.id, slot).any(is_elsewhere))
-            };
-            let nodes: BTreeSet<NodeId> = view.local_holders(source).filter(is_left).collect();
-            nodes.first()?;
-            Some(format!(
-                "replicas of service {} have left files in {} on {}; find them there with `skep volume ls --filter \
-                 label={KEPT_SERVICE_ID}={}`, or {}",
-                service.spec.name,
-                source_text(source),
-                names(self, &nodes),
-                service.id,
-                cache_cure(self, &service.spec)
-            ))
-        })
+    /// Returns the anonymous volumes on a node that no task and no rollback needs: their replica runs on another
+    /// node, or their service is gone, also from the history of its stack.
+    pub(super) fn left_volumes(&self, node: NodeId) -> Vec<pb::LeftVolume> {
+        let reported = self.node(node).and_then(|it| it.description.data.marks.first_writes.as_ref());
+        let mut left = Vec::new();
+        for (source, volumes) in reported.into_iter().flat_map(|it| &it.written) {
+            let Some(id) = ImageVolumeSource::parse(source).map(|it| it.service) else { continue };
+            if self.claims().on_source(source).next().is_some() {
+                continue;
+            }
+            let is_gone = self.service(id).is_none_or(|it| it.removing) && !self.may_return(volumes);
+            let is_elsewhere =
+                |it: &Task| it.is_live() && it.status.state == TaskState::Running && it.node != Some(node);
+            let slots =
+                volumes.used_at.keys().filter(|slot| is_gone || self.slot(id, Slot::Replica(**slot)).any(is_elsewhere));
+            left.extend(slots.map(|slot| pb::LeftVolume { source: source.clone(), slot: *slot }));
+        }
+        left
+    }
+
+    /// Returns whether a service with the name of a removed one exists, or whether a rollback can create it.
+    fn may_return(&self, volumes: &pb::ReplicaVolumes) -> bool {
+        let revisions = self.stack(&volumes.stack).into_iter().flat_map(|(_, stack)| &stack.revisions);
+        let snapshots = revisions.rev().filter_map(|it| pb::StackSnapshot::decode(it.snapshot.clone()).ok());
+        (!volumes.stack.is_empty() && self.service_by_name(&volumes.service).is_some())
+            || snapshots.flat_map(|it| it.services).any(|it| it.name == volumes.service)
     }
 }
 

@@ -49,7 +49,7 @@ pub(super) fn is_provided_path(state: &State, claim: &DataClaim) -> bool {
 }
 
 /// Returns whether a mount is a volume with the options of a file server.
-fn is_on_server(mount: &Mount) -> bool {
+pub(super) fn is_on_server(mount: &Mount) -> bool {
     let MountKind::Volume(options) = &mount.kind else { return false };
     options.driver_options.get("type").is_some_and(|it| is_shared_filesystem(it))
 }
@@ -141,11 +141,37 @@ impl<'a> DataStory<'a> {
         claims.map(with_path).filter(|(old, at)| !is_continued(old, at)).collect()
     }
 
+    /// Returns the anonymous volumes that a single replica would abandon, because the spec allows several.
+    pub(super) fn scale_up(&self) -> Vec<DataLoss> {
+        let allows_several = |spec: &ServiceSpec| {
+            matches!(spec.mode, Mode::Replicated { replicas: 2.. })
+                || spec.autoscale.as_ref().is_some_and(|it| it.max_replicas > 1)
+        };
+        let (state, view) = (self.state, self.view);
+        if !allows_several(self.spec) || self.live().is_some_and(|it| allows_several(&it.spec)) || view.may_leave_data()
+        {
+            return Vec::new();
+        }
+        let is_abandoned =
+            |(old, at): &(&DataClaim, &str)| state.has_image_volume(old) && !view.covers(at) && !view.is_cache(at);
+        let loss = |(old, at): (&DataClaim, &str)| {
+            let message = format!("several replicas, which do not keep the data in {}", whereabouts(state, old));
+            let cure = format!(
+                "first mount a named volume at {} with one replica, which gets a copy of the files, or {}",
+                at.escape_debug(),
+                cache_cure(state, self.spec)
+            );
+            DataLoss::new(message, Some(cure))
+        };
+        self.last_written().into_iter().filter(is_abandoned).map(loss).collect()
+    }
+
     /// Returns a notice if a new image lacks the `VOLUME` in which the service has data. Its node still mounts it.
     pub(super) fn undeclared_volume(&self, image: &pb::VolumePaths) -> Option<DataLoss> {
         let [old, new] =
             [&self.live()?.spec.task.container, &self.task.container].map(|it| (&it.image, &it.image_digest));
-        let is_dropped = |path: &&str| old != new && !image.paths.iter().any(|other| is_same_path(other, path));
+        let declared = || image.paths.iter().chain(self.task.container.mounts.iter().map(|it| &it.target));
+        let is_dropped = |path: &&str| old != new && !declared().any(|other| is_same_path(other, path));
         let mut volumes = self.view.image_volumes().into_iter().filter(|_| self.view.claims_image_volumes());
         let (_, path) = volumes.find(|(_, path)| is_dropped(path))?;
         let path = path.escape_debug();

@@ -11,7 +11,7 @@
 //!    the services that were removed since its last deploy (`replacement.rs`). `last_use.rs` says which
 //!    data a slot has written last.
 //!
-//! Data is what a service mounts, and the written `VOLUME` of a single replica (`image_volumes.rs`). A cache is
+//! Data is what a service mounts, and the written anonymous volumes of a single replica (`image_volumes.rs`). A cache is
 //! no data: [`DataView::data_targets`] leaves it out, so no rule sees it.
 //!
 //! - **Input.** Each node reports the identity of its volumes, and of the host paths that services
@@ -29,6 +29,7 @@
 //! The scheduler, the orchestrator and the API all ask a [`DataView`], so they get the same answers.
 
 mod binding;
+mod database;
 pub(crate) mod explain;
 mod first_write;
 mod given_up;

@@ -10,25 +10,9 @@ use skep_proto::model::cache::is_cache;
 use skep_proto::model::data::source_text;
 use skep_proto::model::{Mode, ServiceSpec};
 
-use super::repository_of;
-
-/// The places where common images keep the files of a database without a working lock.
-const DIRECTORIES: &str = "/var/lib/postgresql /var/lib/pgsql /home/postgres/pgdata /pgdata /bitnami/postgresql \
-    /var/lib/redis /bitnami/redis /bitnami/valkey /bitnami/keydb /var/lib/rabbitmq /bitnami/rabbitmq \
-    /var/lib/cassandra /bitnami/cassandra /opt/couchdb/data /bitnami/couchdb /var/lib/influxdb \
-    /var/lib/zookeeper /bitnami/zookeeper /mosquitto/data";
-
-/// The images that keep such files in `/data`.
-const IMAGES: &str = "redis redis-stack redis-stack-server valkey valkey-bundle keydb dragonfly nats zookeeper";
-
 /// Returns whether a mount holds the files of a database without a working lock.
 pub(crate) fn is_database(spec: &ServiceSpec, target: &str) -> bool {
-    let target = Path::new(target);
-    let image = repository_of(spec).rsplit('/').next().unwrap_or_default();
-    let mut own = spec.task.container.env.iter().filter_map(|entry| entry.strip_prefix("PGDATA="));
-    DIRECTORIES.split(' ').any(|directory| target.starts_with(directory))
-        || own.any(|directory| Path::new(directory).starts_with(target))
-        || (IMAGES.split(' ').any(|known| known == image) && target == Path::new("/data"))
+    spec.task.container.has_unlocked_database_at(target)
 }
 
 /// Returns whether a path in a container is meant for the state of a program, and not for settings or code.

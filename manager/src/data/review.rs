@@ -87,6 +87,15 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
         let has_image_volume = change.image_volumes.contains(&spec.name.folded());
         let mut losses = story.losses(has_image_volume, &is_shared);
         losses.extend(story.left_servers());
+        for loss in story.scale_up() {
+            match (change.origin, &loss.cure) {
+                // After a command, no task would wait for a decision, as it does for a changed mount.
+                (SpecOrigin::Command, Some(cure)) => {
+                    reviewer.refuse(spec, format!("it would get {}; {cure}", loss.message))
+                }
+                _ => losses.push(loss),
+            }
+        }
         losses.extend(change.volume_paths.get(&spec.name.folded()).and_then(|it| story.undeclared_volume(it)));
         // A client without flags gets a task that waits for its lost data.
         if change.origin == SpecOrigin::Files {

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
 use skep_proto::model::backup::TRIAL_LABEL;
-use skep_proto::model::data::JOB_LABEL;
+use skep_proto::model::data::{JOB_LABEL, REPLICAS_LABEL};
+use skep_proto::model::stop::LONG_GRACE_LABEL;
 use skep_proto::model::{DesiredState, Mode, NodeId, Service, ServiceId, Slot, Task, TaskId, TaskState};
 use skep_proto::pb;
 
@@ -193,7 +194,16 @@ fn template(state: &State, service: &Service, spec_version: u64) -> Option<pb::T
         container.env.splice(..0, own);
     }
     let mut service_labels = service.spec.labels.clone();
-    service_labels.extend(service.spec.mode.is_job().then(|| (JOB_LABEL.to_owned(), String::new())));
+    for (label, holds) in [
+        (JOB_LABEL, service.spec.mode.is_job()),
+        (REPLICAS_LABEL, matches!(service.spec.mode, Mode::Replicated { replicas: 2.. })),
+        (LONG_GRACE_LABEL, service.longest_grace(&revision.task) > revision.task.container.stop_grace),
+    ] {
+        match holds {
+            true => service_labels.insert(label.to_owned(), String::new()),
+            false => service_labels.remove(label),
+        };
+    }
     match state.trial_reach() {
         Some(targets) => service_labels.insert(TRIAL_LABEL.to_owned(), targets.join(",")),
         None => service_labels.remove(TRIAL_LABEL),

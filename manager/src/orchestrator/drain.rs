@@ -198,7 +198,7 @@ fn should_stop_old(
 fn is_exclusive(view: &PlannerView<'_>, task: &Task) -> bool {
     let (service, current) = (view.service, view.service.current().as_ref());
     let writes = view.revision(task).into_iter().chain([current]).any(|it| service.moves_stop_first(&it.task));
-    let is_single = service.is_single_writer(task) || current.task.is_single_writer();
+    let is_single = view.state.is_single_writer(task) || current.task.is_single_writer();
     writes || is_single || view.state.unbound_copy(task).is_some()
 }
 

@@ -62,7 +62,7 @@ pub(super) fn old_task_stop_time(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, 
     if !view.service.rollout().start_first || !is_newest {
         return None;
     }
-    old_beside(view, tasks, new).filter(|old| !view.service.is_single_writer(old))?;
+    old_beside(view, tasks, new).filter(|old| !view.state.is_single_writer(old))?;
     let waits = || view.gate.doubts_new_version() || view.state.away_router(view.service).is_some();
     end(view, new).or_else(|| waits().then(|| view.now + AWAY_CHECK_INTERVAL))
 }
@@ -127,7 +127,8 @@ pub(super) fn deadline(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
     let starts = resumed_at.into_iter().chain([task.meta.updated_at]).filter(|at| !view.is_in_future(*at));
     let due = starts.fold(view.led_since, Moment::max) + view.service.rollout().deadline;
     // A task that must not start yet gets the extra time that its predecessor may need to stop.
-    let graces = view.service.revisions.values().map(|revision| stop_time_max(revision.task.container.stop_grace));
+    let graces =
+        view.service.revisions.values().map(|revision| stop_time_max(view.service.longest_grace(&revision.task)));
     Some(if task.desired == DesiredState::Ready { due + graces.max().unwrap_or_default() + STOP_MARGIN } else { due })
 }
 

@@ -132,7 +132,7 @@ pub fn plan_nodes(state: &State, now: Moment, seed: Seed) -> TaskPlan {
 /// handles single-writer tasks. It knows when the node was last connected, so it can tell when
 /// these tasks have certainly stopped.
 fn can_orphan(state: &State, task: &Task) -> bool {
-    task.holds_resources() && !state.service(task.service).is_some_and(|service| service.is_single_writer(task))
+    task.holds_resources() && !state.is_single_writer(task)
 }
 
 /// Marks the node's tasks as orphaned.

@@ -302,7 +302,7 @@ fn replace_lost(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draf
 fn unblock(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) -> bool {
     let is_old =
         |task: &&Task| task.id != head.id && view.is_outdated(task) && view.node_fit(task) == NodeFit::Suitable;
-    let blocks = |task: &&Task| head.desired == DesiredState::Ready && view.service.is_single_writer(task);
+    let blocks = |task: &&Task| head.desired == DesiredState::Ready && view.state.is_single_writer(task);
     let Some(old) = tasks.wanted().filter(is_old).find(blocks) else { return false };
     let goes = if view.is_outdated(head) {
         stop_task(head, DesiredState::Remove)
@@ -364,7 +364,7 @@ pub(super) fn delay_end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
 pub(super) fn blockers<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>) -> impl Iterator<Item = &'a Task> {
     let blocks = |task: &&Task| {
         let stops = !task.desired.is_live() && view.node_fit(task) != NodeFit::Lost;
-        task.holds_resources() && (stops || view.service.is_single_writer(task))
+        task.holds_resources() && (stops || view.state.is_single_writer(task))
     };
     tasks.all.iter().copied().filter(blocks)
 }
@@ -372,10 +372,10 @@ pub(super) fn blockers<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>) -> imp
 /// Returns the time when a stopping task counts as stopped, even without a report. A single-writer
 /// task has no such deadline, because only a report proves that it has stopped.
 fn stop_deadline(view: &PlannerView<'_>, task: &Task) -> Moment {
-    if view.service.is_single_writer(task) {
+    if view.state.is_single_writer(task) {
         return NEVER;
     }
-    let grace = view.revision(task).map_or(STOP_GRACE_DEFAULT, |revision| revision.task.container.stop_grace);
+    let grace = view.revision(task).map_or(STOP_GRACE_DEFAULT, |revision| view.service.longest_grace(&revision.task));
     let has_requests = task.status.state == TaskState::Running;
     task.meta.updated_at + if has_requests { stop_time_max(grace) } else { grace } + STOP_MARGIN
 }

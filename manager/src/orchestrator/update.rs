@@ -406,7 +406,7 @@ fn keeps_minimum(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Plan
 fn staying_task<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>) -> Option<&'a Task> {
     let runs = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
     let stays = tasks.wanted().find(runs);
-    let stays = stays.filter(|task| view.service.rollout().start_first && !view.service.is_single_writer(task));
+    let stays = stays.filter(|task| view.service.rollout().start_first && !view.state.is_single_writer(task));
     stays.filter(|task| !view.state.must_release_image_volume(view.service, task))
 }
 

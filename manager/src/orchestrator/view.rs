@@ -135,7 +135,7 @@ impl<'a> PlannerView<'a> {
             Some(node) if task.status.state < TaskState::Running && !node.description.trouble.is_empty() => {
                 NodeFit::Drained
             }
-            Some(_) if self.service.is_single_writer(task) && self.is_misplaced(task) => NodeFit::Drained,
+            Some(_) if self.state.is_single_writer(task) && self.is_misplaced(task) => NodeFit::Drained,
             Some(_) => NodeFit::Suitable,
         }
     }

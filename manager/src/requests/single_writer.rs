@@ -14,10 +14,13 @@ pub fn wait_reason(state: &State, task: &Task) -> Option<String> {
     }
     let others =
         state.slot(task.service, task.slot).filter(|other| other.id != task.id && may_still_write(state, other));
-    let lost = others.filter_map(|other| state.node(other.node?)).find(|node| node.status.state == NodeState::Down);
-    lost.map(|node| {
-        let name = &node.description.hostname;
-        format!("waits, because the old task may still run on node {name}, which is down")
+    let mut placed = others.filter_map(|other| Some((other, state.node(other.node?)?)));
+    let (old, node) = placed.find(|(_, node)| node.status.state == NodeState::Down)?;
+    let name = node.description.hostname.escape_debug();
+    let reason = format!("waits, because the old task may still run on node {name}, which is down");
+    Some(match state.writes_shared_database(old) {
+        true => format!("{reason}; start the node, or turn its machine off and run `skep node recover {name}`"),
+        false => reason,
     })
 }
 
@@ -29,7 +32,7 @@ pub fn count_single_writers(state: &State, node: NodeId) -> usize {
 
 /// Returns whether the task may still be running and is a single writer (must never run twice).
 fn may_still_write(state: &State, task: &Task) -> bool {
-    task.holds_resources() && state.service(task.service).is_some_and(|service| service.is_single_writer(task))
+    task.holds_resources() && state.is_single_writer(task)
 }
 
 #[cfg(test)]

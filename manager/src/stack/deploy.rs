@@ -12,6 +12,7 @@ use skep_proto::model::{
 };
 use skep_proto::pb;
 
+use super::database_image;
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas};
 use super::objects::{KINDS, ObjectNames};
 use super::progress::stored_progress;
@@ -60,8 +61,8 @@ pub fn deploy(
     let (mut valid, mut specs) = (Vec::new(), Vec::new());
     for service in &spec.services {
         match draft.requested_spec(service, &names) {
-            Ok(spec) => {
-                valid.push(service);
+            Ok(mut spec) => {
+                valid.push((service, database_image::keep(state, &mut spec)));
                 specs.push(spec);
             }
             Err(error) => draft.refuse(service.name(), &error),
@@ -70,12 +71,15 @@ pub fn deploy(
     revision.dependencies = requested_dependencies(spec);
     draft.repeat_steps(&mut specs, &revision.dependencies);
     draft.prepare_steps(&mut specs, &revision.dependencies);
-    for (service, spec) in valid.into_iter().zip(&mut specs) {
+    for ((service, skipped), spec) in valid.into_iter().zip(&mut specs) {
         draft.choose_orders(spec, request);
         draft.retry_failed_job(spec);
         let login = request.registry_logins.get(service.name()).cloned();
         if let Err(error) = draft.put_requested(spec, login) {
             draft.refuse(service.name(), &error);
+        }
+        if let Some(image) = skipped {
+            draft.notice_once(service.name(), &image.newer(), true);
         }
         draft.announce_repetition(service.name());
     }

@@ -31,6 +31,7 @@
 //! [`sleep`] stops idle stacks.
 
 pub mod advance;
+pub(crate) mod database_image;
 mod deferred;
 pub mod deploy;
 mod draft;

@@ -4,6 +4,7 @@ use prost::Message;
 use skep_proto::model::{Moment, RestartCondition, RunState, Seed, Service, ServiceSpec};
 use skep_proto::pb;
 
+use super::database_image;
 use super::draft::{StackDraft, StackTransaction, keep_scaled_replicas};
 use super::objects::used_by;
 use super::revision::without_counters;
@@ -90,6 +91,7 @@ pub(super) fn restore(
             );
         }
         let live = draft.live.get(&spec.name.folded()).copied();
+        let skipped = if ended.is_none() { database_image::keep(state, &mut spec) } else { None };
         if let Some(image) = lost_image(state, &spec, live.map(|live| &live.spec)).filter(|_| ended.is_none()) {
             draft.refuse(&name, &RolloutError::LostImage { name: name.clone(), image });
         }
@@ -109,6 +111,9 @@ pub(super) fn restore(
             spec = live.spec.clone();
         }
         draft.put_service(spec);
+        if let Some(image) = skipped {
+            draft.notice_for(&name, &image.earlier());
+        }
     }
     let is_repeated =
         draft.history().and_then(|stack| stack.revisions.last()).is_some_and(|it| it.restores == target.number);

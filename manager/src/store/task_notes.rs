@@ -1,4 +1,5 @@
-//! The leader's notes on slow starts and on killed programs. Waiting commands show them.
+//! The leader's notes on slow starts and on killed programs. Waiting commands show them, and the daemon
+//! puts each kill into the timeline and posts it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -26,10 +27,17 @@ pub(crate) struct TaskKill {
     pub(crate) service: ServiceId,
     pub(crate) stack: Option<String>,
     pub(crate) node: Option<NodeId>,
-    /// SERVICE.SLOT
-    pub(crate) name: String,
-    reason: String,
     at: Moment,
+    /// The kill for the timeline.
+    entry: pb::DiaryEntry,
+}
+
+impl super::LeaderState {
+    /// Returns the programs that were killed at their stop after this time, oldest first.
+    #[must_use]
+    pub fn kills_after(&self, time: Moment) -> Vec<pb::DiaryEntry> {
+        self.notes.kills.iter().filter(|it| it.at > time).map(|it| it.entry.clone()).collect()
+    }
 }
 
 impl TaskNotes {
@@ -48,7 +56,7 @@ impl TaskNotes {
     pub(crate) fn kills(&self, since: Moment, selects: impl Fn(&TaskKill) -> bool) -> Vec<String> {
         let mut seen = BTreeSet::new();
         let firsts = self.kills.iter().filter(|it| it.at >= since && selects(it) && seen.insert(it.service));
-        firsts.map(|it| format!("{} was {}", it.name, it.reason)).collect()
+        firsts.map(|it| it.entry.text.clone()).collect()
     }
 
     /// Stores the report of a node on one of its starting tasks. Returns the service if the report is news.
@@ -92,12 +100,18 @@ fn kill_of(state: &State, task: &Task) -> Option<TaskKill> {
         Slot::Replica(number) => number.to_string(),
         Slot::Node(node) => node.to_string(),
     };
-    Some(TaskKill {
-        service: service.id,
-        stack: stack_of(&service.spec.labels).map(str::to_owned),
-        node: task.node,
-        name: format!("{}.{place}", service.spec.name),
-        reason: reason.unwrap_or_else(|| error.to_owned()),
-        at: task.status.applied_at,
-    })
+    let (stack, at) = (stack_of(&service.spec.labels).map(str::to_owned), task.status.applied_at);
+    let entry = pb::DiaryEntry {
+        kind: pb::DiaryKind::Failure.into(),
+        subject: task.id.to_string(),
+        at: at.0,
+        stack: stack.clone().unwrap_or_default(),
+        service: service.spec.name.to_string(),
+        service_id: service.id.to_string(),
+        spec_version: task.spec_version,
+        node: task.node.and_then(|id| state.node(id)).map(|it| it.description.hostname.clone()).unwrap_or_default(),
+        text: format!("{}.{place} was {}", service.spec.name, reason.as_deref().unwrap_or(error)),
+        ..Default::default()
+    };
+    Some(TaskKill { service: service.id, stack, node: task.node, at, entry })
 }

@@ -29,8 +29,10 @@ pub fn advance(state: &State, it: &VolumeMove, (now, led_since): (Moment, Moment
         return set(it.failed(reason));
     }
     let tasks = state.tasks_of_move(it);
-    let graces =
-        tasks.iter().filter_map(|task| Some(state.service(task.service)?.revision_of(task)?.task.container.stop_grace));
+    let graces = tasks.iter().filter_map(|task| {
+        let service = state.service(task.service)?;
+        Some(service.longest_grace(&service.revision_of(task)?.task))
+    });
     let limit = STALL_MAX + stop_time_max(graces.max().unwrap_or_default());
     // A time in the future comes from a leader with a fast clock.
     let since = if it.updated_at > now { led_since } else { it.updated_at.max(led_since) };

@@ -20,6 +20,9 @@ use super::template::{Piece, Placeholder, pieces};
 /// The label that tells a node that a template belongs to a job. No stored service has it.
 pub const JOB_LABEL: &str = "skep.template.job";
 
+/// Like [`JOB_LABEL`], for a service with several replicas.
+pub const REPLICAS_LABEL: &str = "skep.template.replicas";
+
 /// The paths that describe a machine. They hold no data of an application.
 const SYSTEM_PATHS: [&str; 7] = ["/proc", "/sys", "/dev", "/run", "/var/run", "/etc/localtime", "/etc/timezone"];
 

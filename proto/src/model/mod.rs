@@ -39,6 +39,7 @@ pub mod container;
 pub mod danger;
 pub mod data;
 pub mod data_mark;
+pub mod database;
 pub mod digest;
 pub mod disconnect;
 pub mod file;

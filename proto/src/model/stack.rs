@@ -24,6 +24,9 @@ pub const PRE_START_LABEL: &str = "skep.stack.pre-start-of";
 /// route must have it.
 pub const SLEEP_LABEL: &str = "skep.sleep";
 
+/// The service label for `pull_policy: always`. With it, a known database follows its tag, too.
+pub const PULL_POLICY_LABEL: &str = "skep.pull-policy";
+
 /// Maximum number of revisions in the history of a stack. Older ones are dropped.
 pub const REVISIONS_MAX: usize = 10;
 

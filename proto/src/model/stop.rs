@@ -2,6 +2,32 @@
 
 use std::time::Duration;
 
+use super::container::STOP_GRACE_DEFAULT;
+use super::stack::stack_of;
+use super::{Service, TaskSpec};
+
+/// The grace period of a stack's program that handles its stop signal, unless the files set one.
+pub const LONG_GRACE: Duration = Duration::from_secs(60);
+
+/// The label of a template that allows [`LONG_GRACE`]. The leader sets it, because the leader must wait that
+/// long before it starts a successor.
+pub const LONG_GRACE_LABEL: &str = "skep.template.long-grace";
+
+/// The service label that tells a written grace period from the equal default.
+pub const WRITTEN_GRACE_LABEL: &str = "skep.stop-grace-written";
+
+impl Service {
+    /// Returns the grace period of a task whose program handles its stop signal. A single writer keeps
+    /// that of its spec, on which its fence relies.
+    #[must_use]
+    pub fn longest_grace(&self, task: &TaskSpec) -> Duration {
+        let labels = &self.spec.labels;
+        let is_default = task.container.stop_grace == STOP_GRACE_DEFAULT && !labels.contains_key(WRITTEN_GRACE_LABEL);
+        let is_long = is_default && stack_of(labels).is_some() && !task.is_single_writer();
+        if is_long { LONG_GRACE } else { task.container.stop_grace }
+    }
+}
+
 /// The error of a killed task begins with these words.
 const KILLED: &str = "killed, because it still ran ";
 

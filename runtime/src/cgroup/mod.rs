@@ -5,6 +5,7 @@
 //! [`crate::Resources`]. The shim creates the groups before it clones the init process. All
 //! containers share the group `PARENT`. The runtime creates this parent group for the first
 //! container, and recreates it if it was deleted. [`remove_parent`] removes the parent group.
+//! The limits of the parent leave memory and processes to the node ([`machine`]).
 //!
 //! **Limits** are checked first ([`check`]) and then converted to settings ([`limits`]). A limit
 //! causes an error if its whole controller is missing. But some limits, such as swappiness, exist
@@ -59,6 +60,7 @@ pub mod group;
 pub mod hidden;
 pub mod hierarchy;
 pub mod limits;
+pub(crate) mod machine;
 pub mod program;
 pub mod sys;
 pub mod usage;

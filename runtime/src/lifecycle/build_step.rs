@@ -9,7 +9,7 @@ use skep_image::Image;
 use super::create::UPPER;
 use super::limits::read;
 use super::{Runtime, RuntimeError};
-use crate::cgroup::{self, CgroupError, ControlGroup, builds};
+use crate::cgroup::{self, CgroupError, ControlGroup, builds, machine};
 use crate::container::{ContainerId, ContainerSpec};
 
 /// The image id in the record of a build step.
@@ -40,7 +40,7 @@ impl Runtime {
     #[must_use]
     pub fn memory_of_builds(&self) -> Option<u64> {
         let group = self.build_groups().into_iter().find(|group| group.has("memory"))?;
-        read(&group, builds::memory_limit_file(group.version)).trim().parse().ok()
+        read(&group, machine::memory_limit_file(group.version)).trim().parse().ok()
     }
 
     /// Returns the group that contains all build steps, in each hierarchy.

@@ -14,6 +14,7 @@ use skep_network::Network;
 use super::RuntimeError;
 use super::create::file_error;
 use super::endpoints::Connections;
+use super::limits::read;
 use super::runtime::Runtime;
 use crate::cgroup::device_access::{all_rules, own_rules_parent};
 use crate::cgroup::{self, CgroupError, ControlGroup, DeviceAccess, DeviceControl, DeviceProgram};
@@ -108,6 +109,11 @@ impl Runtime {
         let parents = cgroup::parents(&self.hierarchies, &self.config.cgroup_parent);
         if prepared.is_none() || cgroup::inodes(&parents) != *prepared {
             cgroup::ensure_parent(&parents, &self.mounts()).map_err(|source| RuntimeError::Cgroup { source })?;
+            for group in &parents {
+                let settings = cgroup::machine::limits(group, |file| read(group, file));
+                cgroup::create(&ControlGroup { settings, ..group.clone() })
+                    .map_err(|source| RuntimeError::Cgroup { source })?;
+            }
             *prepared = cgroup::inodes(&parents);
         }
         Ok(())

@@ -6,6 +6,7 @@ use super::create::file_error;
 use super::registry::{Container, ContainerRecord};
 use super::runtime::Runtime;
 use super::{RuntimeError, hold};
+use crate::cgroup::Setting;
 use crate::cgroup::{self, CgroupError, ControlGroup, Limits};
 use crate::container::{ContainerId, ContainerStatus, Resources};
 use crate::disk;
@@ -58,9 +59,20 @@ pub(crate) fn limited_groups(
         }
     }
     let limits = Limits { resources, devices: &devices };
-    let limited =
-        |group: &ControlGroup| ControlGroup { settings: cgroup::limits::initial(group, limits), ..group.clone() };
+    let limited = |group: &ControlGroup| {
+        let mut settings = cgroup::limits::initial(group, limits);
+        settings.extend(default_process_limit(group, resources));
+        ControlGroup { settings, ..group.clone() }
+    };
     Ok(groups.iter().map(limited).collect())
+}
+
+/// Returns the limit on the processes of a container that has none of its own.
+fn default_process_limit(group: &ControlGroup, resources: &Resources) -> Option<Setting> {
+    if !group.has("pids") || resources.pids > 0 {
+        return None;
+    }
+    cgroup::machine::process_limit(&|file: &str| read(group, file)).map(|most| Setting::optional("pids.max", most))
 }
 
 /// Checks the limits. Returns the device number of each disk that has a limit.

@@ -50,6 +50,7 @@ pub(crate) mod log_stream;
 pub(crate) mod name_files;
 pub(crate) mod names;
 pub(crate) mod purge;
+mod reaction;
 pub(crate) mod registry;
 pub(crate) mod runtime;
 pub(crate) mod shim_connection;
@@ -61,7 +62,7 @@ pub(crate) mod usage;
 pub(crate) mod watch;
 
 pub use error::RuntimeError;
-pub use halt::halt;
+pub use halt::{HaltTimes, halt};
 pub use hold::{Hold, HoldError};
 pub use live::read_logs;
 pub use runtime::Runtime;

@@ -203,7 +203,9 @@ fn halt_stops_containers_without_a_daemon() {
         }
         first.pause(&id("paused")).await.unwrap();
         drop(first);
-        let grace = |name: &str| Duration::from_secs(if name == "deaf" { 0 } else { 60 });
+        // Only the programs that handle their signal get the longer time.
+        let grace =
+            |_: &str| skep_runtime::lifecycle::HaltTimes { grace: Duration::ZERO, longest: Duration::from_secs(60) };
         assert_eq!(skep_runtime::lifecycle::halt(&env.config.run_dir, grace).unwrap(), 3);
         let second = env.open().await;
         for (name, code) in [("polite", 0), ("paused", 4), ("deaf", 137)] {

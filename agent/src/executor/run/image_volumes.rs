@@ -1,4 +1,4 @@
-//! Passes the data in a `VOLUME` of the image from one task of a slot to the next.
+//! Passes the data in an anonymous volume from one task of a slot to the next.
 //!
 //! **The rule.** A task starts on the volume that its slot has used last for the path, among those
 //! that have data and no running task. If there is none, it gets a new one. So a slot never has more
@@ -6,6 +6,9 @@
 //!
 //! The managers list the written volume of a single replica. Each task of that slot gets it, also beside its
 //! predecessor, and also if its image has no such `VOLUME`.
+//!
+//! The image or the spec declares the path. Several replicas get a new volume at each path of the spec. That is
+//! kept all the same, because a scale-down to one replica makes it data.
 //!
 //! A service of a stack continues with the volumes that it had before its removal. A named volume without files
 //! gets a copy of the volume at its path, as long as the managers list that volume for this node.
@@ -15,16 +18,19 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use skep_common::kept_volume::{
-    KEPT_IMAGE, KEPT_PATH, KEPT_PREFIX, KEPT_SERVICE, KEPT_SERVICE_ID, KEPT_SLOT, KEPT_USED_AT, LOST_BY, TURN,
+    KEPT_BY_REPLICA, KEPT_IMAGE, KEPT_PATH, KEPT_PREFIX, KEPT_SERVICE, KEPT_SERVICE_ID, KEPT_SLOT, KEPT_USED_AT,
+    LOST_BY, TURN, USED_ONCE,
 };
 use skep_common::path::clean_path;
 use skep_engine::container::{ContainerConfig, ContainerDetails, ContainerState, Containers, VolumeMount};
 use skep_engine::volume::{ANONYMOUS, Volume, VolumeError};
-use skep_proto::model::data::ImageVolumeSource;
+use skep_proto::model::cache::is_cache;
+use skep_proto::model::data::{ImageVolumeSource, JOB_LABEL, REPLICAS_LABEL, is_disposable};
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Mount, MountKind, TaskId, one_off};
 use skep_runtime::container::MountAccess;
@@ -180,7 +186,7 @@ impl SlotVolumes {
             Some(best) => best == mount.name,
             None => self.containers.volumes().get(&mount.name).is_ok_and(|volume| self.is_free(&volume)),
         };
-        if !mounts.iter().all(is_right) {
+        if !mounts.iter().all(|mount| mount.labels.contains_key(KEPT_BY_REPLICA) || is_right(mount)) {
             return Ok(false);
         }
         self.hold(mounts);
@@ -198,8 +204,27 @@ impl SlotVolumes {
         let mut labels = self.labels.clone();
         labels.extend([(KEPT_PATH.to_owned(), path), (TURN.to_owned(), next.to_string())]);
         labels.insert(KEPT_USED_AT.to_owned(), wall().0.to_string());
+        let order = self.unstarted.tasks.lock().get(&self.task).and_then(|it| it.order.clone());
+        let is_replica = order.is_some_and(|order| is_of_replica(&order, &clean(&mount.target)));
+        let is_new = self.containers.volumes().get(&mount.name).is_ok_and(|it| turn(&it) == 0);
+        if !mount.labels.contains_key(KEPT_BY_REPLICA) && (is_new || !is_replica) {
+            labels.insert(KEPT_BY_REPLICA.to_owned(), if is_replica { "true" } else { "" }.to_owned());
+        }
         self.containers.volumes().keep(&mount.name, labels, is_unused)
     }
+}
+
+/// Returns whether the files at a path are those of one among several replicas, and may go. A database's never do.
+fn is_of_replica(order: &TaskOrder, path: &str) -> bool {
+    order.template.service_labels.contains_key(REPLICAS_LABEL) && !order.template.spec.container.has_database_at(path)
+}
+
+/// Returns whether an anonymous volume in the spec of a task can become data.
+fn may_become_data(order: &TaskOrder, mount: &VolumeMount) -> bool {
+    let (labels, path) = (&order.template.service_labels, clean(&mount.target));
+    let is_plain = mount.driver_options.is_empty() && mount.subpath.is_empty() && mount.access == MountAccess::Writable;
+    let is_replica = order.slot > 0 && !labels.contains_key(JOB_LABEL);
+    is_plain && is_replica && !is_cache(labels, &path) && !is_disposable(Path::new(&path))
 }
 
 fn turn(volume: &Volume) -> u64 {
@@ -226,12 +251,12 @@ impl RuntimeExecutor {
         SlotVolumes { containers: self.containers.clone(), unstarted: self.unstarted.clone(), task, labels }
     }
 
-    fn declared_paths(&self, image: &str) -> Vec<String> {
+    pub(super) fn declared_paths(&self, image: &str) -> Vec<String> {
         let image = self.runtime.images().get(image);
         image.map(|image| image.config.volumes.iter().map(|path| clean_path(path)).collect()).unwrap_or_default()
     }
 
-    /// Returns the anonymous volumes that a container has at the paths which its image declares.
+    /// Returns the anonymous volumes that the slot of a container keeps.
     fn image_volumes(&self, container: &ContainerDetails) -> Vec<VolumeMount> {
         let is_plain = |it: &&VolumeMount| it.labels.contains_key(ANONYMOUS) && it.driver_options.is_empty();
         let is_declared = |it: &&VolumeMount| {
@@ -268,6 +293,15 @@ impl RuntimeExecutor {
         let slot = self.slot_volumes(order.task, config);
         let mut paths = BTreeSet::from_iter(spawn_blocking(move || slot.bound_paths()).await.map_err(failure)?);
         paths.extend(self.declared_paths(&config.spec.image));
+        for mount in config.volumes.iter_mut().filter(|it| it.name.is_empty() && may_become_data(order, it)) {
+            let path = clean(&mount.target);
+            mount.labels.insert(KEPT_PATH.to_owned(), path.clone());
+            if is_of_replica(order, &path) && !paths.contains(&path) {
+                mount.labels.insert(KEPT_BY_REPLICA.to_owned(), USED_ONCE.to_owned());
+            } else {
+                paths.insert(path);
+            }
+        }
         for path in paths {
             let own = config.volumes.iter().position(|mount| clean_path(&mount.target) == path);
             let is_chosen = own
@@ -378,6 +412,32 @@ impl RuntimeExecutor {
         let slot = self.slot_volumes(task, config);
         if let Ok(Err(error)) = spawn_blocking(move || slot.label(&mount, false)).await {
             tracing::warn!(task.id = %task, %error, "an anonymous volume cannot be kept for the next task");
+        }
+    }
+
+    /// Keeps the written anonymous volumes in the specs of running tasks. Version 0.4 did not keep them.
+    pub(super) async fn keep_earlier_mounts(&self, started: &[TaskOrder]) {
+        for order in started {
+            let id = container_id(&self.runtime, order.task);
+            let running = self.containers.get(id.as_str()).ok().filter(|it| it.state == ContainerState::Running);
+            let since = self.runtime.inspect(&id).ok().and_then(|info| info.started_ms);
+            let Some((container, since)) = running.zip(since) else { continue };
+            let is_anonymous = |it: &&VolumeMount| it.labels.contains_key(ANONYMOUS) && may_become_data(order, it);
+            let mut mounts = Vec::from_iter(container.config.volumes.iter().filter(is_anonymous).cloned());
+            mounts.retain(|it| !is_of_replica(order, &clean(&it.target)));
+            for mount in mounts {
+                let slot = self.slot_volumes(order.task, &container.config);
+                let keep = move || {
+                    let volumes = slot.containers.volumes();
+                    match turn(&volumes.get(&mount.name)?) {
+                        0 => slot.label(&mount, !volumes.has_changed_since(&mount.name, since)),
+                        _ => Ok(()),
+                    }
+                };
+                if let Ok(Err(error)) = spawn_blocking(keep).await {
+                    tracing::warn!(task.id = %order.task, %error, "an anonymous volume cannot be kept for the next task");
+                }
+            }
         }
     }
 

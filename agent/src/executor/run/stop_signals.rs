@@ -10,8 +10,10 @@ use tokio::time::Instant;
 
 use crate::order::Exited;
 
+pub(super) const SIGKILL: i32 = 9;
+
 /// The exit code after SIGKILL.
-const CODE_KILLED: i32 = 137;
+const CODE_KILLED: i32 = 128 + SIGKILL;
 
 /// The time of the first stop signal of each task, and its grace period.
 #[derive(Debug, Default)]
@@ -20,6 +22,10 @@ pub(super) struct StopSignals(Mutex<BTreeMap<TaskId, (Instant, Duration)>>);
 impl StopSignals {
     pub(super) fn record(&self, task: TaskId, grace: Duration) {
         self.0.lock().entry(task).or_insert((Instant::now(), grace));
+    }
+
+    pub(super) fn shorten(&self, task: TaskId, grace: Duration) {
+        self.0.lock().entry(task).and_modify(|signal| signal.1 = grace);
     }
 
     pub(super) fn forget(&self, task: TaskId) {

@@ -85,6 +85,7 @@ pub(crate) fn container_config(
         exposed_ports: port::exposed(body)?,
         publish_all: host.publish_all_ports,
         stop_timeout: body.stop_timeout.map(stop_timeout),
+        long_stop_timeout: None,
         api_data: String::new(),
     })
 }

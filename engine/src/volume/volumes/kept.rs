@@ -59,6 +59,14 @@ impl Volumes {
         if record == *before { Ok(()) } else { self.replace_record(name, record) }
     }
 
+    /// Returns whether a file of a volume has changed after a time in milliseconds since 1970. Files that
+    /// cannot be read count as changed.
+    #[must_use]
+    pub fn has_changed_since(&self, name: &str, since_ms: u64) -> bool {
+        let is_newer = |file: &fs::Metadata| change_ns(file) / 1_000_000 > since_ms.cast_signed();
+        find_file(&self.inner.dir.data(name), is_newer).unwrap_or(true)
+    }
+
     /// Stores a changed record. The caller holds the lock of the volume.
     pub(super) fn replace_record(&self, name: &str, record: VolumeRecord) -> Result<(), VolumeError> {
         let path = self.inner.dir.volume(name).join(RECORD);
@@ -86,23 +94,34 @@ impl Volumes {
 /// Returns the number of files in a tree, and the sum of the times of their last changes. Stops when
 /// it has seen more than `limit` files. Directories do not count.
 fn summary(root: &Path, limit: u64) -> io::Result<(u64, i64)> {
-    let (mut count, mut times, mut directories) = (0, 0_i64, vec![root.to_owned()]);
+    let (mut count, mut times) = (0, 0_i64);
+    find_file(root, |file| {
+        count += 1;
+        times = times.wrapping_add(change_ns(file));
+        count > limit
+    })?;
+    Ok((count, times))
+}
+
+fn change_ns(file: &fs::Metadata) -> i64 {
+    file.ctime().wrapping_mul(1_000_000_000).wrapping_add(file.ctime_nsec())
+}
+
+/// Returns whether a file in a tree fits. Directories do not count.
+fn find_file(root: &Path, mut fits: impl FnMut(&fs::Metadata) -> bool) -> io::Result<bool> {
+    let mut directories = vec![root.to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory)? {
             let entry = entry?;
             let found = entry.metadata()?;
             if found.is_dir() {
                 directories.push(entry.path());
-                continue;
-            }
-            count += 1;
-            times = times.wrapping_add(found.ctime().wrapping_mul(1_000_000_000)).wrapping_add(found.ctime_nsec());
-            if count > limit {
-                return Ok((count, times));
+            } else if fits(&found) {
+                return Ok(true);
             }
         }
     }
-    Ok((count, times))
+    Ok(false)
 }
 
 #[cfg(test)]

@@ -91,6 +91,9 @@ pub(super) async fn update(
     forgotten.extend(specs::confine(store, request.spec.as_mut(), false)?);
     let mut spec = check_spec(store, request.spec, "update service request")?;
     network::renew_tasks_for_routes(&store.read(), &mut spec);
+    if request.deployed_with.is_some() {
+        forgotten.extend(crate::stack::database_image::keep(&store.read(), &mut spec).map(|image| image.newer()));
+    }
     let (service, name, scale) = {
         let state = store.read();
         let service = lookup::service(&state, &request.r#ref)?;
@@ -358,7 +361,7 @@ fn entry(
         is_asleep: state.is_asleep(service),
         symptoms: state.symptoms(service, (leader_state, traffic), sys::now()),
         left_files: state.left_files(service).into_iter().map(|(_, sentence)| sentence).collect(),
-        left_image_files: state.left_image_files(service).unwrap_or_default(),
+        left_image_files: String::new(),
         warnings: if service.removing { Vec::new() } else { warnings(state, service) },
         ..Default::default()
     })

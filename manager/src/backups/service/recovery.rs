@@ -7,6 +7,7 @@ use super::BackupService;
 use crate::backups::choice;
 use crate::backups::recovery::{LostNode, RecoveryDraft};
 use crate::requests::FreeDisks;
+use crate::store::State;
 use crate::sys;
 
 impl BackupService {
@@ -33,6 +34,8 @@ impl BackupService {
             return Ok(plan);
         }
         plan.jobs = self.start(plan.jobs).await?.into_inner().jobs;
+        let release = |state: &State| LostNode::find(state, &request.node).ok()?.release_databases(state, sys::now());
+        self.write(|state| Ok(Vec::from_iter(release(state)))).await?;
         for slot in empty {
             // A slot that has shared its volume has followed an earlier one.
             self.write(|state| Ok(slot.release(state).unwrap_or_default())).await?;

@@ -47,17 +47,34 @@ fn several_replicas_stay_with_the_volumes_of_their_image_in_an_update() {
 }
 
 #[test]
-fn files_that_several_replicas_leave_are_named_unless_they_are_a_cache() {
-    for (is_drained, is_cache, is_named) in [(false, false, false), (true, false, true), (true, true, false)] {
-        let mut spec = unmounted(replicas(3));
-        spec.labels.insert(CACHE_LABEL.to_owned(), is_cache.to_string());
-        let (mut swarm, service, _) = Swarm::with(spec);
-        let Slot::Replica(slot) = swarm.world.state.tasks_on(node_id(1)).next().unwrap().slot else { unreachable!() };
+fn volumes_of_several_replicas_go_when_their_slot_runs_elsewhere() {
+    for (count, is_drained, is_left) in [(3, false, false), (3, true, true), (1, true, false)] {
+        let (mut swarm, service, _) = Swarm::with(unmounted(replicas(count)));
+        let task = swarm.world.running(service)[0];
+        let (Slot::Replica(slot), home) = (task.slot, number(task)) else { unreachable!() };
         report_slots(&mut swarm, service, &[slot]);
-        swarm.world.set_availability(1, if is_drained { Availability::Drain } else { Availability::Active });
+        swarm.world.set_availability(home, if is_drained { Availability::Drain } else { Availability::Active });
         swarm.settle();
-        let note = swarm.world.state.left_image_files(swarm.world.service(service));
-        assert_eq!(note.is_some_and(|it| it.contains("/d on node n1")), is_named, "{is_drained}, {is_cache}");
+        let left = swarm.world.state.bound_copies(node_id(home)).left;
+        assert_eq!(left.iter().any(|it| it.slot == slot), is_left, "{count}, {is_drained}");
+    }
+}
+
+#[test]
+fn scale_up_is_refused_if_it_would_abandon_a_written_anonymous_volume() {
+    let several = || unmounted(replicas(2));
+    let mut cache = several();
+    cache.labels.insert(CACHE_LABEL.to_owned(), "true".to_owned());
+    for (spec, flags, is_refused) in [
+        (several(), pruning(), true),
+        (several(), allowing("db"), false),
+        (cache, pruning(), false),
+        (unmounted(replicas(0)), pruning(), false),
+    ] {
+        let (mut swarm, _) = Swarm::with_stack(&[unmounted(replicas(1))]);
+        let result = swarm.deploy(&[spec], flags);
+        assert_eq!(result.as_ref().is_err_and(|it| it.contains("several replicas")), is_refused, "{result:?}");
+        assert_eq!(result.is_ok(), !is_refused, "{result:?}");
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of stacks in a small cluster, with the real orchestrator. A task with the image `bad`
 //! fails, and a task with the image `slow` does not start.
 
+mod databases;
 mod objects;
 mod order;
 mod plans;
