@@ -13,7 +13,6 @@ pub mod channel;
 pub mod diff;
 pub mod edge;
 pub mod exit;
-pub mod feature;
 pub mod json;
 pub mod limits;
 pub mod link;
