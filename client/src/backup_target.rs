@@ -273,6 +273,6 @@ fn row(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> Row {
         },
         "Volumes": format!("{saved}/{}", wanted.len()),
         "StateSaved": age(state.saved_at),
-        "Error": error,
+        "Error": if target.is_dormant() { "" } else { &error },
     }))
 }

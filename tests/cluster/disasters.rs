@@ -168,6 +168,8 @@ fn trial_leaves_the_living_swarm_and_its_target_alone() {
     let (living, access) = single(&network, dir.path());
     deploy(&living, &[("db", "data", "")]);
     skep(&living, "service create --name idle --mount source=unused,target=/d tools sleep 999").ok();
+    let job = ["--name", "bill", "--mode", "replicated-job", "--schedule", "@every 3s", "tools", "true"];
+    living.skep(&[&["service", "create", "-d"][..], &job].concat()).ok();
     save(&living, &living, "shop_data", "good");
     let new = network.machine();
     assert_has(&restore(&new, &access).err, "--trial");
@@ -178,8 +180,19 @@ fn trial_leaves_the_living_swarm_and_its_target_alone() {
     wait_for("a copy", SOON, || (run("rm -rf copy; cp -a target copy && diff -r target copy").code == 0).then_some(()));
     let listing = || run("find copy -printf '%p %T@\\n' | sort").ok();
     let before = listing();
-    restore(&new, &format!("{0}/copy --key-file {0}/key --trial", dir.path().display())).ok();
+    let reach = format!("--reach {}:2377", living.address);
+    restore(&new, &format!("{0}/copy --key-file {0}/key --trial {reach}", dir.path().display())).ok();
     wait_for_rows(&new, "shop_data", "good");
+    let reaches = |machine: &Machine, command: &str| {
+        let script = format!("busybox {command} </dev/null").replace("HOST", &living.address.to_string());
+        machine.skep(&["exec", "shop_db.1", "sh", "-c", &script]).code == 0
+    };
+    let ping = "ping -c 1 -W 5 HOST";
+    assert_eq!([reaches(&living, ping), reaches(&new, ping), reaches(&new, "nc HOST 2377")], [true, false, true]);
+    wait_for("a skipped run", SOON, || {
+        let runs = skep(&new, "service runs bill");
+        (runs.out + &runs.err).find("paused in a trial")
+    });
     assert_has(&skep(&new, "backup-target resume safe").refused(1), "trial");
     skep(&new, "volume snapshot check").ok();
     assert_eq!(listing(), before);

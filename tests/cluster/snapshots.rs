@@ -192,6 +192,42 @@ fn absolute_path_is_a_problem_until_it_is_excluded() {
 }
 
 #[test]
+fn lost_node_returns_its_volume_and_its_paths_without_any_setting() {
+    if !can_run() {
+        return;
+    }
+    let mut swarm = Swarm::new(1, 1);
+    let [manager, worker] = &mut swarm.machines[..] else { unreachable!() };
+    for machine in [&*manager, &*worker] {
+        machine.import_busybox("tools");
+    }
+    skep(manager, "node update --availability pause m1").ok();
+    let [folder, word] = ["uploads", "word"].map(|name| manager.scratch(name));
+    fs::write(&word, "good").unwrap();
+    let script = "[ -e /d/rows ] || echo new | tee /d/rows >/u/rows; echo $$(cat /d/rows /u/rows /word) >/d/seen; exec sleep 999";
+    let text = format!(
+        "services:\n  db: {{image: tools, command: [sh, -c, {script:?}], stop_grace_period: 1ms, \
+         volumes: ['data:/d', './uploads:/u', './word:/word'], deploy: {{update_config: {{monitor: 1ms}}}}}}\n\
+         volumes: {{data: {{}}}}\n"
+    );
+    fs::write(manager.scratch("compose.yaml"), text).unwrap();
+    skep(manager, &format!("stack deploy -c {} shop", manager.scratch("compose.yaml").display())).ok();
+    let status = || manager.column(&["backup-target", "ls"], "{{.Name}} {{.Status}} {{.Volumes}}");
+    wait_for_value("the first snapshots", ["nodes ok 3/3"], status);
+    assert_eq!(skep(manager, "problems").ok(), "No problems.\n");
+
+    worker.lose_power();
+    // The machines of a test share their files.
+    fs::remove_dir_all(&folder).and_then(|()| fs::remove_file(&word)).unwrap();
+    skep(manager, "node update --availability active m1").ok();
+    wait_for("the recovery", SOON, || skep(manager, "node recover m2").ok_unless(&["it is not down"]));
+    wait_for_start(manager, "new new good");
+    skep(manager, "node rm m2").ok();
+    wait_for_value("the rest", ["nodes resting 0/0"], status);
+    assert_eq!(skep(manager, "problems").ok(), "No problems.\n");
+}
+
+#[test]
 fn volumes_of_a_task_show_one_moment() {
     if !can_run() {
         return;

@@ -82,7 +82,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &RestoreFlags) -> anyhow::Result
     print(&restored(&answer?.into_inner()))?;
     // The restore has succeeded, even if the targets cannot be listed.
     let listed = daemon.backups().list_backup_targets(pb::ListBackupTargetsRequest {}).await;
-    for target in listed.into_iter().flat_map(|reply| reply.into_inner().targets) {
+    for target in listed.into_iter().flat_map(|reply| reply.into_inner().targets).filter(|it| !it.is_automatic()) {
         let name = target.name;
         print_to_stderr(&format!(
             "WARNING: target {name} gets no backups until you run `skep backup-target resume {name}`."

@@ -45,9 +45,10 @@ pub(crate) async fn run(local: Arc<LocalService>) {
         let mut earlier = std::mem::take(&mut loops);
         if let Some((store, term)) = leading.await.flatten() {
             let targets: Vec<_> = store.read().backup_targets().filter(|it| it.is_active()).cloned().collect();
-            // The automatic target costs nothing in a swarm without data.
+            // The automatic target costs nothing in a swarm that has never had data.
             let has_data = store.read().volume_backups().any(|it| !it.repositories.is_empty());
-            for pb::BackupTarget { name, writer, .. } in targets.into_iter().filter(|it| has_data || !it.is_automatic())
+            for pb::BackupTarget { name, writer, .. } in
+                targets.into_iter().filter(|it| has_data || it.state.is_some() || !it.is_automatic())
             {
                 let key = (store.epoch(), term, writer.clone());
                 let saver = StateSaver { local: Arc::clone(&local), store: store.clone(), name, writer };

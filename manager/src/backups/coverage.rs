@@ -306,7 +306,10 @@ pub(super) fn update_records(state: &State, copies: &BTreeMap<DataId, CoveredCop
     let mut records: Vec<_> = copies.values().map(|it| it.record(state, state.backup_of_data(it.id), now)).collect();
     let excluded = excluded(state, copies);
     records.extend(excluded.values().map(|it| it.record(state, state.backup_of_data(it.id), now)));
-    for stored in state.volume_backups().filter(|it| it.protected_since > 0) {
+    // A target without a snapshot would lose its status, and with it the result of the job.
+    let removals = state.backup_jobs().filter(|it| it.cause() == pb::SnapshotCause::Removal && !it.has_ended());
+    let awaited: BTreeSet<&String> = removals.flat_map(|it| &it.volumes).map(|it| &it.backup).collect();
+    for stored in state.volume_backups().filter(|it| it.protected_since > 0 && !awaited.contains(&it.name)) {
         if DataId::new(stored.data_id).is_none_or(|id| !copies.contains_key(&id) && !excluded.contains_key(&id)) {
             let mut record = stored.clone();
             want(&mut record, &BTreeSet::new(), now);

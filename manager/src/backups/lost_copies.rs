@@ -11,6 +11,7 @@ use skep_proto::model::{Moment, Node, Seed};
 use skep_proto::pb;
 use skep_proto::pb::backup_record::Record;
 
+use super::config_files::is_config_file;
 use super::coverage::late_record;
 use super::jobs::put;
 use super::safety::{self, data_on};
@@ -24,7 +25,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 pub(super) fn loss(state: &State, old: &DataClaim, saved_at: u64, decided: Moment) -> Option<(DataId, pb::LostCopy)> {
     let mut homes = state.nodes_with_data(old).into_iter().chain([old.node]).filter_map(|id| state.node(id));
     let has_stayed = homes.any(|it| it.has_contact() && it.status.since <= decided);
-    let is_data = !is_path(&old.source) || old.mark.id.is_some_and(|id| state.backup_of_data(id).is_some());
+    let has_record = old.mark.id.is_some_and(|id| state.backup_of_data(id).is_some());
+    let is_data = !is_path(&old.source) || (has_record && !is_config_file(&old.source, &old.target));
     let is_lost = !old.is_shared && is_data && old.is_filled() && !has_stayed;
     let lost_at = state.node(old.node).map_or(old.lost_at, |node| node.status.since).0;
     let copy = pb::LostCopy { saved_at, lost_at, service: old.service.clone() };

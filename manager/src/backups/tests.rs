@@ -1,5 +1,6 @@
 //! Tests the decisions about snapshots and restores, with nodes that only report.
 
+mod automatic;
 mod damage;
 mod handover;
 mod recovery;

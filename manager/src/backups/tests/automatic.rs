@@ -1,0 +1,154 @@
+//! Tests the target that the leader adds, and the host paths that get snapshots.
+
+use skep_proto::model::backup::{HOLDER_FULL, NODES};
+use skep_proto::model::backup_policy::PROJECT_DATA_LABEL;
+
+use super::*;
+use crate::backups::{automatic, safety, targets};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Lets the leader look at its target, and returns whether that is active.
+fn attend(world: &mut World) -> Option<bool> {
+    let [seed, secret] = [world.seed(), world.seed()];
+    let changes = automatic::plan(&world.state, world.now, seed, secret);
+    if !changes.is_empty() {
+        world.apply(changes);
+    }
+    world.state.backup_target(NODES).map(pb::BackupTarget::is_active)
+}
+
+fn remove_target(world: &mut World, name: &str) {
+    let request = pb::BackupTargetRequest { name: name.into(), force: true };
+    world.apply(targets::removal(&world.state, &request).unwrap());
+}
+
+/// Returns a database with only the automatic target.
+fn unattended(policy: &str) -> World {
+    let mut world = database(policy);
+    remove_target(&mut world, "safe");
+    attend(&mut world);
+    world
+}
+
+/// Lets each snapshot take `duration` and end with `error`. Returns the minutes in which one begins.
+fn minutes_with_snapshots(world: &mut World, minutes: u32, duration: Duration, error: &str) -> Vec<u32> {
+    let start = world.now;
+    let mut found = Vec::new();
+    for minute in 0..minutes {
+        world.now = start + MINUTE * minute;
+        for job in lead(world) {
+            world.wait(duration);
+            finish(world, pb::BackupJob { error: error.to_owned(), ..job });
+            found.push(minute);
+        }
+    }
+    found
+}
+
+#[test]
+fn target_comes_with_the_second_node_and_its_removal_lasts() {
+    let mut alone = World::new(1);
+    alone.create_cluster(2);
+    assert_eq!(attend(&mut alone), None);
+    let mut world = database("");
+    assert_eq!(attend(&mut world), Some(true), "beside another target");
+    remove_target(&mut world, NODES);
+    assert_eq!(attend(&mut world), None);
+}
+
+#[test]
+fn target_rests_only_without_a_second_member() {
+    let mut world = unattended("");
+    work(&mut world, "");
+    world.set_node_state(2, NodeState::Down);
+    assert_eq!(attend(&mut world), Some(true));
+    world.wait(HOUR);
+    assert_eq!(lead(&mut world), []);
+    assert!(world.state.volume_backups().flat_map(|it| &it.repositories).all(|it| it.failures == 0));
+    world.remove_node(2);
+    assert_eq!(attend(&mut world), Some(false));
+    assert_eq!(lead(&mut world), []);
+}
+
+#[test]
+fn other_nodes_get_snapshots_as_often_as_they_are_cheap() {
+    for (policy, seconds, minutes, expected) in
+        [("", 1, 16, &[0, 5, 10, 15][..]), ("", 40, 46, &[0, 5, 25, 45]), ("schedule=@every 20m", 0, 41, &[0, 20, 40])]
+    {
+        let found = minutes_with_snapshots(&mut unattended(policy), minutes, Duration::from_secs(seconds), "");
+        assert_eq!(found, expected, "{policy} {seconds}");
+    }
+}
+
+#[test]
+fn volume_that_does_not_fit_is_soon_left_alone() {
+    assert_eq!(minutes_with_snapshots(&mut unattended(""), 300, Duration::ZERO, HOLDER_FULL), [0, 1, 2, 6]);
+}
+
+#[test]
+fn only_host_paths_with_the_data_of_a_stack_get_snapshots() {
+    for (mounts, relative, expected) in [
+        (&[("/srv/shop/up", "/up")][..], "/up", Some("/srv/shop/up")),
+        (&[("/srv/up", "/up")], "", None),
+        (&[("/srv/pg", "/var/lib/postgresql/data")], "", Some("/srv/pg")),
+        (&[("/var/lib/docker", "/var/lib/docker")], "", None),
+        (&[("/srv/shop", "/app"), ("/srv/shop/up", "/up")], "/app:/up", Some("/srv/shop/up")),
+    ] {
+        let mut world = unattended("false");
+        let mut spec = replicated(1);
+        spec.name = ServiceName::new("other").unwrap();
+        spec.labels.insert(PROJECT_DATA_LABEL.to_owned(), relative.to_owned());
+        for &(source, target) in mounts {
+            let kind = MountKind::Bind(Default::default());
+            let mount = Mount { kind, source: source.into(), target: target.into(), ..Mount::default() };
+            spec.task.container.mounts.push(mount);
+        }
+        let service = world.create(spec.clone());
+        for (id, (source, target)) in (7..).zip(mounts) {
+            let view = DataView::of_spec(&world.state, service, &spec);
+            let mark = DataMark { id: DataId::new(id), generation: 0, content: DataContent::Filled };
+            let claim = DataClaim { mark, ..view.new_claim(source, target, Slot::Replica(1), node_id(1)) };
+            world.apply(vec![Change::SetDataClaims(vec![claim])]);
+        }
+        let covered = coverage::covered(&world.state);
+        assert_eq!(Vec::from_iter(covered.values().map(|it| it.claim.source.as_str())), Vec::from_iter(expected));
+        let plan = KeepPlan { specs: &[], is_rollback: false };
+        assert_eq!(coverage::plan_notices(&world.state, (service, &spec), plan), [""; 0], "{mounts:?}");
+        assert_eq!(coverage::uncovered_records(&world.state), []);
+    }
+}
+
+#[test]
+fn advice_after_a_removal_does_not_replace_the_copy_in_use() {
+    let world = database("");
+    for (data_id, expected) in [(1, "restore db 01234567"), (9, "restore db 01234567 --as removed-01234567")] {
+        let repositories = vec![pb::JobRepository { snapshot: "0123456789".into(), ..Default::default() }];
+        let volume = pb::BackupJobVolume {
+            volume: "db".into(),
+            source: "db".into(),
+            data_id,
+            repositories,
+            ..Default::default()
+        };
+        let cause = pb::SnapshotCause::Removal.into();
+        let outcome =
+            safety::outcome(&world.state, &pb::BackupJob { cause, volumes: vec![volume], ..Default::default() });
+        assert_eq!(outcome.command, format!("skep volume snapshot {expected}"));
+        assert!(outcome.message.ends_with(&format!("{expected}`")), "{outcome:?}");
+    }
+}
+
+#[test]
+fn first_snapshot_before_a_removal_is_known_although_its_service_goes_meanwhile() {
+    let mut world = unattended("");
+    let records = coverage::update_records(&world.state, &coverage::covered(&world.state), world.now);
+    world.apply(records);
+    let service = world.state.services().next().unwrap().id;
+    world.remove(service);
+    let (found, seed) = (pb::FoundVolume { name: "db".to_owned(), ..Default::default() }, world.seed());
+    let (_, changes) = safety::before_removal(&world.state, node_id(1), &found, world.now, seed).unwrap();
+    world.apply(changes);
+    work(&mut world, "");
+    assert!(world.state.volume_backup(NAMES[0]).unwrap().saved_at().is_some());
+}
