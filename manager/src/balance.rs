@@ -18,7 +18,8 @@ use skep_proto::model::{
     TaskStatus, UpdateState, label_of,
 };
 
-use crate::store::{Change, DataView, ResolvedAffinity, State, Transaction, is_tied_to_data};
+use crate::data::{DataView, is_tied_to_data};
+use crate::store::{Change, ResolvedAffinity, State, Transaction};
 
 /// Maximum number of moves that one call returns, because finding each move scans all nodes. A
 /// later call returns the remaining moves.

@@ -27,7 +27,7 @@ pub const OLDEST: FeatureLevel = FeatureLevel::LAST_RELEASE;
 /// The newest level that this version supports.
 pub const NEWEST: FeatureLevel = FeatureLevel::NEWEST;
 
-/// The level of version 0.5. Its fields have the numbers 800 to 899 in their messages.
+/// The level of version 0.5. Its fields have the numbers 950 to 999 in their messages.
 pub const SAFE_DEFAULTS: FeatureLevel = FeatureLevel(8);
 
 /// The feature levels of one manager.

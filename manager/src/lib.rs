@@ -58,7 +58,7 @@ pub mod balance;
 pub mod ca;
 pub mod caller;
 mod certificates;
-mod data;
+pub mod data;
 pub mod dispatcher;
 pub mod edge_identity;
 pub mod feature;

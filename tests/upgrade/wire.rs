@@ -184,6 +184,15 @@ fn proto_files_are_compatible_with_the_last_release() {
     assert!(problems.is_empty(), "these changes break {LAST_RELEASE}: {problems:#?}");
 }
 
+/// A swarm would refuse such a field during an upgrade, although all its nodes know it.
+#[test]
+fn last_release_has_no_field_with_the_number_of_a_new_one() {
+    let messages = Schema::of_last_release().messages;
+    let fields = messages.values().flat_map(|message| &message.field);
+    let taken: Vec<_> = fields.filter(|it| (950..1000).contains(&it.number())).map(|it| it.name()).collect();
+    assert!(taken.is_empty(), "{taken:?}");
+}
+
 #[test]
 fn comparison_finds_each_kind_of_breaking_change() {
     type Edit = fn(&mut DescriptorProto);

@@ -9,7 +9,8 @@ use skep_proto::model::{
 };
 use skep_proto::pb;
 
-use crate::store::{DataView, OneOff, State};
+use crate::data::DataView;
+use crate::store::{OneOff, State};
 
 /// These programs do not notice a server in another container, and would damage its files.
 const SERVERS: [&str; 3] = ["postgres", "redis-server", "valkey-server"];

@@ -19,10 +19,11 @@ use skep_proto::pb::backup_record::Record;
 use super::config_files::is_config_file;
 use super::retention::{self, KeepPlan};
 use super::{automatic, host_paths};
+use crate::data::DataView;
 use crate::data::explain::bound_data;
 use crate::data::mark_on;
 use crate::policy::fallback_spec;
-use crate::store::{Change, DataClaim, DataView, State};
+use crate::store::{Change, DataClaim, State};
 
 /// The name of a repository has at most this many characters of the name of its volume.
 const NAME_CHARS_MAX: usize = 100;

@@ -16,7 +16,8 @@ use skep_proto::pb;
 
 use super::coverage::CoveredCopy;
 use super::safety::{is_off, present_on};
-use crate::store::{DataView, State};
+use crate::data::DataView;
+use crate::store::State;
 
 /// The `keep` in the label of each service that has one, by the name of the service.
 type WrittenKeeps = BTreeMap<String, String>;

@@ -21,9 +21,10 @@ use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, late_recor
 use super::jobs::{new_job, put};
 use super::retention::with_keep;
 use super::schedule::destination;
+use crate::data::DataView;
 use crate::data::mark_on;
 use crate::policy::SNAPSHOT_WAIT_MAX;
-use crate::store::{Change, DataView, State};
+use crate::store::{Change, State};
 
 /// Returns the node of a record, if its last report shows the data.
 pub(super) fn present_on<'a>(state: &'a State, record: &pb::VolumeBackup) -> Option<&'a Node> {

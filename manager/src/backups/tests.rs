@@ -19,8 +19,9 @@ use skep_proto::pb::{self, BackupJobKind as Kind};
 
 use super::restore::RestoreDraft;
 use super::{KeepPlan, SnapshotError, coverage, jobs, may_use, schedule};
+use crate::data::DataView;
 use crate::fixture::{World, node_id, replicated};
-use crate::store::{Change, DataClaim, DataView};
+use crate::store::{Change, DataClaim};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 

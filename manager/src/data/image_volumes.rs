@@ -54,11 +54,6 @@ impl State {
             && self.claims_in_place_of(claim).any(|other| other.last_use() >= claim.last_use() || !other.is_abandoned())
     }
 
-    /// Returns whether the node of a claim can pass the volume of an image on. A node of version 0.2 cannot.
-    pub(super) fn node_hands_over(&self, claim: &DataClaim) -> bool {
-        self.node(claim.node).is_none_or(|node| node.description.data.marks.hands_over)
-    }
-
     /// Returns whether a claim is on the volume of an image, and the last report of its node shows that volume.
     pub(crate) fn has_image_volume(&self, claim: &DataClaim) -> bool {
         image_volume_path(&claim.source).is_some()
@@ -127,9 +122,7 @@ impl<'a> DataView<'a> {
     fn former_image_volumes(&self) -> BTreeMap<&'a str, &'a str> {
         let stack = stack_of(&self.spec.labels).filter(|_| matches!(self.spec.mode, Mode::Replicated { .. }));
         let Some(stack) = stack else { return BTreeMap::new() };
-        let is_former = |it: &&DataClaim| {
-            it.source.starts_with(':') && it.stack == stack && !it.is_abandoned() && self.state.node_hands_over(it)
-        };
+        let is_former = |it: &&DataClaim| it.source.starts_with(':') && it.stack == stack && !it.is_abandoned();
         let mut claims: Vec<&DataClaim> =
             self.state.claims().of_service(&self.spec.name.folded()).filter(is_former).collect();
         claims.sort_by_key(|it| it.since);
@@ -144,7 +137,6 @@ impl<'a> DataView<'a> {
         };
         self.claims_image_volumes()
             && self.state.has_image_volume(old)
-            && self.state.node_hands_over(old)
             && self.task.container.mounts.iter().any(|it| is_same_path(&it.target, &old.target) && is_plain_volume(it))
     }
 

@@ -210,9 +210,8 @@ impl<'a> DataStory<'a> {
     /// Says how to keep the data of a claim, whose place a source without files would take.
     pub(super) fn cure(&self, old: &DataClaim, source: &str) -> String {
         if image_volume_path(&old.source).is_some() {
-            let node = if self.state.node_hands_over(old) { "" } else { " on an upgraded node" };
             return format!(
-                "first deploy service {} with one replica{node}, and then with a named volume of its own there",
+                "first deploy service {} with one replica, and then with a named volume of its own there",
                 old.service
             );
         }

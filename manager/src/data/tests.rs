@@ -26,12 +26,13 @@ use skep_proto::pb::{self, DataChoice};
 
 use crate::api::data::{admit, admit_rollback, admit_service, rebind, removal};
 use crate::api::service_progress::placement_reason;
+use crate::data::DataView;
 use crate::fixture::{World, node_id, nodes, replicated};
 use crate::requests::node_removal::check_removal;
 use crate::stack::StackTransaction;
 use crate::stack::deploy::deploy;
 use crate::stack::rollback::rollback;
-use crate::store::{Change, DataView, State};
+use crate::store::{Change, State};
 use crate::{orchestrator, scheduler};
 
 const SOURCES: [&str; 2] = ["data", "/srv/db"];
@@ -45,8 +46,6 @@ struct Swarm {
     deleted: Vec<DataId>,
     given_up: BTreeMap<u32, CopyEvents>,
     last_id: u64,
-    /// Whether the nodes pass on the volumes of images.
-    hands_over: bool,
     /// What node 1 reports on the volumes of images.
     first_writes: Option<pb::FirstWrites>,
 }
@@ -122,7 +121,6 @@ impl Swarm {
             deleted: Vec::new(),
             given_up: BTreeMap::new(),
             last_id: 0,
-            hands_over: true,
             first_writes: None,
         }
     }
@@ -172,7 +170,7 @@ impl Swarm {
                 sources,
                 given_up: given_up.clone(),
                 deleted: self.deleted.clone(),
-                hands_over: self.hands_over,
+                hands_over: true,
                 kept_for: disk.keys().filter_map(|it| Some(ImageVolumeSource::parse(it)?.service)).collect(),
                 first_writes: self.first_writes.clone().filter(|_| id == node_id(1)).map(Box::new),
                 ..DataMarks::default()

@@ -63,8 +63,6 @@ pub struct AgentHello {
     pub epoch: ClusterEpoch,
     /// HOST:PORT of the managers that the agent knows.
     pub managers: Vec<String>,
-    /// Whether the agent can measure the load of its tasks for the autoscaler.
-    pub measures_usage: bool,
 }
 
 /// Reads a `Hello` message. Also returns the names of the fields that were too long.
@@ -89,18 +87,7 @@ pub fn read_hello(hello: pb::Hello) -> (AgentHello, ShortenedTexts) {
         credentials
     });
     let (clock_ms, epoch) = (hello.clock_ms, ClusterEpoch(hello.epoch));
-    (
-        AgentHello {
-            measures_usage: hello.measures_usage,
-            description,
-            address,
-            clock_ms,
-            credentials,
-            epoch,
-            managers,
-        },
-        cut,
-    )
+    (AgentHello { description, address, clock_ms, credentials, epoch, managers }, cut)
 }
 
 /// Reads the credentials of an agent. Returns `None` if the digest of a root certificate is too

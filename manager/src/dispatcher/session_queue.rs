@@ -67,9 +67,8 @@ pub struct SessionQueue {
     report: Option<PendingWrite>,
     /// The settings that were last sent to the agent.
     sent_settings: SessionSettings,
-    /// The last autoscaler round in which the agent was asked for the load of its tasks. `None` if
-    /// the agent cannot measure load.
-    usage_round: Option<u64>,
+    /// The last autoscaler round in which the agent was asked for the load of its tasks.
+    usage_round: u64,
 }
 
 impl SessionQueue {
@@ -86,7 +85,7 @@ impl SessionQueue {
             session,
             outgoing: VecDeque::from([welcome]),
             report: None,
-            usage_round: None,
+            usage_round: 0,
             sent_settings: settings.clone(),
         }
     }
@@ -135,17 +134,12 @@ impl SessionQueue {
         self.machine.set_renewal(renew);
     }
 
-    /// Records that the agent can measure the load of its tasks.
-    pub fn enable_usage(&mut self) {
-        self.usage_round = Some(0);
-    }
-
     /// Asks the agent to measure the load of its tasks. Sends at most one request in each
     /// autoscaler round.
     pub fn request_usage(&mut self, round: &UsageRound) {
         let Some((number, request)) = round.request(self.node) else { return };
-        if self.usage_round.is_some_and(|sent| sent != number) {
-            self.usage_round = Some(number);
+        if self.usage_round != number {
+            self.usage_round = number;
             self.outgoing.push_back(say(ToAgent::UsageRequest(request.clone())));
         }
     }

@@ -149,7 +149,7 @@ pub(super) fn cancel_replacement(
 fn would_share_volumes(view: &PlannerView<'_>, head: &Task) -> bool {
     (head.desired, head.status.state) == (DesiredState::Running, TaskState::Pending)
         && !view.service.rollout().start_first
-        && (view.revision(head).is_some_and(|revision| crate::store::is_tied_to_data(view.service, revision))
+        && (view.revision(head).is_some_and(|revision| crate::data::is_tied_to_data(view.service, revision))
             || view.state.volume_binding(view.service, head).is_some())
 }
 

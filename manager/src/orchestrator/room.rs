@@ -102,7 +102,7 @@ pub(super) fn has_room(view: &PlannerView<'_>, new: &Task) -> bool {
     if let Some(only) = view.state.only_node(view.service, new, view.now) {
         return view.state.node(only).is_some_and(|node| suits(node));
     }
-    if crate::store::DataView::of(view.state, view.service, wanted).writes_data() && data.has_ties() {
+    if crate::data::DataView::of(view.state, view.service, wanted).writes_data() && data.has_ties() {
         return view.state.nodes().any(|node| suits(node));
     }
     let mut rooms = view.rooms.borrow_mut();

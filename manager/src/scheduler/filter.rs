@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use skep_proto::model::{Constraint, GenericResource, Node, Placement, Revision, Service};
 
 use super::node_set::{NodeSet, Resource, demand};
+use crate::data::{DataNeeds, DataView};
 use crate::feature::{NEWEST, OLDEST};
-use crate::store::{DataNeeds, DataView, ResolvedAffinity, State};
+use crate::store::{ResolvedAffinity, State};
 
 /// The requirements that a node must meet to run a task of a group.
 #[derive(Debug)]

@@ -17,7 +17,8 @@ use super::volumes::{
     waits_for_removed_service,
 };
 use crate::data::REPORT_WAIT;
-use crate::store::{Change, ClaimKey, DataView, State, TaskPlacement, Transaction, WaitingGroup, is_tied_to_data};
+use crate::data::{DataView, is_tied_to_data};
+use crate::store::{Change, ClaimKey, State, TaskPlacement, Transaction, WaitingGroup};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
 /// applying it blocks readers of the state for a few milliseconds. The next pass follows

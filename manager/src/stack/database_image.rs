@@ -7,8 +7,9 @@ use skep_proto::model::stack::{IMAGE_LABEL, PULL_POLICY_LABEL};
 use skep_proto::model::{ContainerSpec, ServiceSpec};
 use skep_proto::pb::ImageOrigin;
 
+use crate::data::DataView;
 use crate::images::{owners, records};
-use crate::store::{DataView, State};
+use crate::store::State;
 
 /// The image that a database has not taken.
 pub(crate) struct SkippedImage {

@@ -12,8 +12,9 @@ use skep_proto::model::{HealthTest, Mode, Mount, PublishMode, Service, ServiceSp
 use skep_proto::pb;
 
 use super::draft::StackDraft;
+use crate::data::DataView;
 use crate::data::overlap::holds_state;
-use crate::store::{DataView, State};
+use crate::store::State;
 
 const START_FIRST: &str = "`deploy: {update_config: {order: start-first}}`";
 const STOP_FIRST: &str = "`deploy: {update_config: {order: stop-first}}`";

@@ -9,8 +9,9 @@ use skep_proto::model::{
     Availability, Constraint, Node, NodeId, NodeRole, Placement, Revision, Service, ServiceId, Slot, Task, TaskSpec,
 };
 
+use super::SMALL_SWARM_MAX;
 use super::state::State;
-use super::{DataView, SMALL_SWARM_MAX};
+use crate::data::DataView;
 
 /// An affinity, together with the id of the service that the affinity refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -104,8 +104,6 @@ mod tests;
 mod usage;
 mod volume_users;
 
-// Releases have these items here.
-pub use crate::data::{DataNeed, DataNeeds, DataView, VolumeBinding, is_tied_to_data};
 pub use backup::{BackupError, BackupReader};
 pub use change::{Change, ObservedStatus, TaskPlacement, Transaction};
 pub use change_log::ChangeLog;

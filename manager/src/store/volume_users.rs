@@ -8,8 +8,8 @@ use skep_proto::model::{
     VolumeMove,
 };
 
-use super::DataView;
 use super::state::State;
+use crate::data::DataView;
 
 /// A slot that mounts named volumes on a node.
 #[derive(Debug)]

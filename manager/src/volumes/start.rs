@@ -9,8 +9,9 @@ use skep_proto::pb;
 use super::{Handover, MoveError, check_room};
 use crate::backups::is_replaced;
 use crate::data::explain::bound_data;
+use crate::data::{DataView, is_tied_to_data};
 use crate::requests::{FreeDisks, lookup};
-use crate::store::{DataView, State, VolumeUser, is_tied_to_data};
+use crate::store::{State, VolumeUser};
 
 /// The nodes whose agents accept orders for volumes.
 pub(super) type AbleNodes = BTreeSet<NodeId>;

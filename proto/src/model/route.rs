@@ -182,12 +182,6 @@ impl pb::HttpRoute {
         self.headers.iter().try_for_each(|(name, value)| check_header(name, value))
     }
 
-    /// Returns whether the route has an option that version 0.2.0 does not know.
-    #[must_use]
-    pub fn has_site_options(&self) -> bool {
-        self.https || self.compress != 0 || self.hide_password || self.allow_preflight || self.is_unjudged
-    }
-
     /// Returns the wildcards for which the route asks the CA.
     pub fn ordered_wildcards(&self) -> impl Iterator<Item = &str> {
         self.hosts().filter(|host| self.tls() == RouteTls::Auto && is_public_wildcard(host))

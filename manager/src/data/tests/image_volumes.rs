@@ -112,17 +112,14 @@ fn node_copies_the_volume_of_the_image_only_once() {
 #[test]
 fn deploy_is_refused_if_no_node_would_pass_the_volume_of_the_image_on() {
     let table = [
-        (vec![renamed(1)], false, true),
-        (vec![renamed(1)], true, true),
-        (vec![unmounted(Mode::Global)], false, true),
-        (vec![ServiceSpec { mode: replicas(2), ..in_stack("a", "db", "data") }], false, true),
-        (vec![in_stack("a", "db", "data"), in_stack("a", "worker", "data")], false, true),
-        (vec![unmounted(replicas(1))], true, false),
-        (vec![in_stack("a", "db", "data")], false, false),
+        (vec![renamed(1)], false),
+        (vec![renamed(1)], true),
+        (vec![unmounted(Mode::Global)], false),
+        (vec![ServiceSpec { mode: replicas(2), ..in_stack("a", "db", "data") }], false),
+        (vec![in_stack("a", "db", "data"), in_stack("a", "worker", "data")], false),
     ];
-    for (specs, is_removed, hands_over) in table {
+    for (specs, is_removed) in table {
         let (mut swarm, service, _) = Swarm::with(unmounted(replicas(1)));
-        swarm.hands_over = hands_over;
         swarm.report();
         if is_removed {
             swarm.remove(service);

@@ -95,9 +95,6 @@ impl OpenSession {
         let mut queue =
             SessionQueue::new(stream.node, handle.session, &channels.settings.borrow_and_update(), &store.read());
         queue.continue_from(earlier);
-        if hello.measures_usage {
-            queue.enable_usage();
-        }
         if let Some(credentials) = hello.credentials {
             queue.set_credentials(credentials.clone());
             stream.dispatcher.store.set_credentials(stream.node, credentials);

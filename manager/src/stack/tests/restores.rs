@@ -7,10 +7,11 @@ use skep_proto::pb::DependencyCondition::Started;
 
 use super::order::{after, application, running, with};
 use super::*;
+use crate::data::DataView;
 use crate::fixture::node_id;
 use crate::requests::steps::later_steps;
 use crate::stack::restored_data::{StepRepetition, repeat, withdraw_held_tasks};
-use crate::store::{DataClaim, DataView};
+use crate::store::DataClaim;
 
 impl World {
     /// Returns a snapshot of this moment, and lets a second pass.

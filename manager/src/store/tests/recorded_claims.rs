@@ -23,8 +23,9 @@ use skep_proto::model::{
 use skep_proto::pb::{self, backup_record::Record};
 
 use super::super::fixture::{node, spec, status, transaction};
-use super::super::{Change, ChangedObjects, DataClaim, DataView, ObservedStatus, State, TaskPlacement, codec};
+use super::super::{Change, ChangedObjects, DataClaim, ObservedStatus, State, TaskPlacement, codec};
 use super::recorded_log::{assert_snapshots_lose_nothing, entries, snapshot};
+use crate::data::DataView;
 use crate::feature::{NEWEST, OLDEST};
 use crate::fixture::{World, pending};
 

@@ -20,8 +20,9 @@ use skep_proto::model::{
 use skep_proto::pb;
 
 use super::super::fixture::{service_id, task_id, transaction};
-use super::super::{Change, ChangedObjects, DataView, State, StateBuilder, Store, Transaction, codec};
+use super::super::{Change, ChangedObjects, State, StateBuilder, Store, Transaction, codec};
 use super::random_changes::random_change;
+use crate::data::DataView;
 use crate::feature::NEWEST;
 use crate::fixture::World;
 use crate::fixture::network::create_network;
