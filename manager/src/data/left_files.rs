@@ -34,15 +34,17 @@ impl State {
         let mut left = Vec::new();
         for (source, volumes) in reported.into_iter().flat_map(|it| &it.written) {
             let Some(id) = ImageVolumeSource::parse(source).map(|it| it.service) else { continue };
-            if self.claims().on_source(source).next().is_some() {
-                continue;
-            }
+            let is_data = |slot: u32| self.claims().on_slot(source, Slot::Replica(slot)).next().is_some();
             let is_gone = self.service(id).is_none_or(|it| it.removing) && !self.may_return(volumes);
             let is_elsewhere =
                 |it: &Task| it.is_live() && it.status.state == TaskState::Running && it.node != Some(node);
             let slots =
                 volumes.used_at.keys().filter(|slot| is_gone || self.slot(id, Slot::Replica(**slot)).any(is_elsewhere));
-            left.extend(slots.map(|slot| pb::LeftVolume { source: source.clone(), slot: *slot }));
+            left.extend(
+                slots
+                    .filter(|slot| !is_data(**slot))
+                    .map(|slot| pb::LeftVolume { source: source.clone(), slot: *slot }),
+            );
         }
         left
     }

@@ -14,8 +14,7 @@ pub(super) fn remove(volumes: &Volumes, left: &[pb::LeftVolume]) {
         let is_listed =
             |it: &pb::LeftVolume| it.source == source && labels.get(KEPT_SLOT) == Some(&it.slot.to_string());
         let is_data = bindings.copies.iter().any(|it| it.source == source);
-        if !is_data
-            && (usage == USED_ONCE || left.iter().any(is_listed))
+        if ((usage == USED_ONCE && !is_data) || left.iter().any(is_listed))
             && let Err(error) = volumes.remove(&name, true)
         {
             tracing::debug!(volume = %name, %error, "the anonymous volume of a replica cannot be removed");
