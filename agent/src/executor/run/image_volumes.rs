@@ -420,7 +420,8 @@ impl RuntimeExecutor {
         for order in started {
             let id = container_id(&self.runtime, order.task);
             let running = self.containers.get(id.as_str()).ok().filter(|it| it.state == ContainerState::Running);
-            let since = self.runtime.inspect(&id).ok().and_then(|info| info.started_ms);
+            // The files of the image are older than this. The time of the start can lie after the first write.
+            let since = self.runtime.inspect(&id).ok().map(|info| info.created_ms);
             let Some((container, since)) = running.zip(since) else { continue };
             let is_anonymous = |it: &&VolumeMount| it.labels.contains_key(ANONYMOUS) && may_become_data(order, it);
             let mut mounts = Vec::from_iter(container.config.volumes.iter().filter(is_anonymous).cloned());
