@@ -140,7 +140,7 @@ impl Connect for TlsConnect {
 ///
 /// # Errors
 /// If nothing answers, or if the certificate of the peer is not accepted.
-pub async fn connect_with(address: &str, config: Arc<ClientConfig>) -> Result<Channel, ConnectError> {
+pub(crate) async fn connect_with(address: &str, config: Arc<ClientConfig>) -> Result<Channel, ConnectError> {
     connect_within(address, config, CONNECT_MAX).await
 }
 

@@ -46,7 +46,7 @@ impl LeaderContact {
     }
 
     /// Registers a heartbeat that is sent now, and returns its number.
-    pub fn next_heartbeat(&mut self) -> u64 {
+    pub(crate) fn next_heartbeat(&mut self) -> u64 {
         self.seq += 1;
         self.unconfirmed.push_back((self.seq, self.now));
         if self.unconfirmed.len() > UNCONFIRMED_MAX {
@@ -67,7 +67,7 @@ impl LeaderContact {
 
     /// Returns whether a task may continue to run. `after` is the task's disconnect timeout.
     #[must_use]
-    pub fn allows_running(&self, after: Duration) -> bool {
+    pub(crate) fn allows_running(&self, after: Duration) -> bool {
         self.last.is_some_and(|last| self.now < last + after)
     }
 
@@ -75,7 +75,7 @@ impl LeaderContact {
     /// task's disconnect timeout. A contact from before the daemon restart does not count, because
     /// the managers may have made new decisions since that contact.
     #[must_use]
-    pub fn allows_start(&self, after: Duration) -> bool {
+    pub(crate) fn allows_start(&self, after: Duration) -> bool {
         self.is_from_this_process && self.allows_running(after)
     }
 

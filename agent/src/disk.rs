@@ -76,7 +76,7 @@ impl Files {
     ///
     /// # Errors
     /// If the disk is full or broken. After an error, the old list is still there.
-    pub fn write_list(&self, list: &record::EncodedList) -> Result<(), AgentError> {
+    pub(crate) fn write_list(&self, list: &record::EncodedList) -> Result<(), AgentError> {
         let path = self.list_path();
         let bytes = self.encoder.lock().encode(list, &self.key, &random());
         exchange(&path, &bytes).map_err(|source| AgentError::Write { path, source })
@@ -104,7 +104,7 @@ impl Files {
     /// Reads the addresses of the managers. A damaged file counts as empty, because the addresses
     /// only speed up the search for a manager.
     #[must_use]
-    pub fn read_managers(&self) -> Vec<String> {
+    pub(crate) fn read_managers(&self) -> Vec<String> {
         let bytes = read_bounded(&self.managers_path()).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
@@ -116,7 +116,7 @@ impl Files {
     ///
     /// # Panics
     /// Never: a list of strings is always valid JSON.
-    pub fn write_managers(&self, managers: &[String]) -> Result<(), AgentError> {
+    pub(crate) fn write_managers(&self, managers: &[String]) -> Result<(), AgentError> {
         let path = self.managers_path();
         let text = serde_json::to_vec_pretty(managers).expect("a list of strings is always valid JSON");
         replace(&path, &text, 0o600).map_err(|source| AgentError::Write { path, source })
@@ -125,7 +125,7 @@ impl Files {
     /// Reads the latest known cluster epoch. A damaged file is treated as missing, because the
     /// agent gets the epoch again when it connects to a manager.
     #[must_use]
-    pub fn read_epoch(&self) -> ClusterEpoch {
+    pub(crate) fn read_epoch(&self) -> ClusterEpoch {
         let bytes = read_bounded(&self.epoch_path()).unwrap_or_default();
         let number = String::from_utf8(bytes).ok().and_then(|text| text.trim_end().parse().ok());
         number.map(ClusterEpoch).unwrap_or_default()
@@ -135,7 +135,7 @@ impl Files {
     ///
     /// # Errors
     /// If the disk is full or broken. After an error, the old epoch is still there.
-    pub fn write_epoch(&self, epoch: ClusterEpoch) -> Result<(), AgentError> {
+    pub(crate) fn write_epoch(&self, epoch: ClusterEpoch) -> Result<(), AgentError> {
         let path = self.epoch_path();
         replace(&path, format!("{}\n", epoch.0).as_bytes(), 0o600).map_err(|source| AgentError::Write { path, source })
     }

@@ -87,7 +87,7 @@ impl NodeMachine {
     }
 
     /// Sets the epoch that an earlier process has stored.
-    pub fn restore_epoch(&mut self, epoch: ClusterEpoch) {
+    pub(crate) fn restore_epoch(&mut self, epoch: ClusterEpoch) {
         self.session.observe_epoch(epoch);
     }
 
@@ -137,7 +137,7 @@ impl NodeMachine {
 
     /// Sets or clears the problem that prevents new tasks on the node. The managers show this
     /// problem to explain why tasks are waiting.
-    pub fn set_trouble(&mut self, what: String) -> Vec<NodeEffect> {
+    pub(crate) fn set_trouble(&mut self, what: String) -> Vec<NodeEffect> {
         self.description.trouble = what;
         if self.session.is_open() { self.send_description() } else { Vec::new() }
     }

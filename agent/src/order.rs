@@ -64,7 +64,7 @@ impl TaskOrder {
 
     /// Returns the slot as text: its number, or the node's id for a global service.
     #[must_use]
-    pub fn slot_text(&self) -> String {
+    pub(crate) fn slot_text(&self) -> String {
         if self.slot == 0 { self.node.to_string() } else { self.slot.to_string() }
     }
 }

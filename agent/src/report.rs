@@ -11,7 +11,7 @@ pub const BATCH_MAX: usize = 1_000;
 
 /// Maximum number of unacknowledged batches. At this limit, new changes are held back, and only the
 /// newest status of each task is kept. This reduces the number of messages to a busy manager.
-pub const UNACKNOWLEDGED_MAX: u64 = 4;
+pub(crate) const UNACKNOWLEDGED_MAX: u64 = 4;
 
 /// The content of one report message.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub struct Reporter {
 impl Reporter {
     /// Records that the status of a task has changed. `write` is the sequence number of a disk
     /// write. The status is sent only after this write has succeeded.
-    pub fn status_changed(&mut self, task: TaskId, write: u64) {
+    pub(crate) fn status_changed(&mut self, task: TaskId, write: u64) {
         let after = self.pending.entry(task).or_default();
         *after = write.max(*after);
     }
@@ -56,7 +56,7 @@ impl Reporter {
 
     /// Returns the next message, or `None` if there is nothing to send or too many messages are
     /// unacknowledged. `written` is the number of the last successful write of the task list.
-    pub fn next_batch(&mut self, written: u64) -> Option<ReportBatch> {
+    pub(crate) fn next_batch(&mut self, written: u64) -> Option<ReportBatch> {
         if self.seq - self.acked >= UNACKNOWLEDGED_MAX {
             return None;
         }

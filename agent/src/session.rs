@@ -25,20 +25,20 @@ pub use self::message::{AgentSessionEffect, AgentSessionInput};
 
 /// Maximum delay before the agent follows a redirect to the leader, or tries the next manager of a
 /// round. The delay is random, so that a thousand agents do not connect at the same moment.
-pub const NEXT_DELAY_MAX: Duration = Duration::from_millis(100);
+pub(crate) const NEXT_DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// Delay between the first and the second round of connection attempts. The managers need about one
 /// second to replace a dead leader. With this delay, the agent finds the new leader soon, and does
 /// not overload the managers.
-pub const BACKOFF_MIN: Duration = Duration::from_millis(100);
+pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(100);
 
 /// Maximum delay between two rounds of connection attempts. A new leader waits three seconds before
 /// it marks silent nodes as down. This delay is shorter, so all agents reconnect in time.
-pub const BACKOFF_MAX: Duration = Duration::from_secs(2);
+pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum time from the connection attempt to the welcome message. The timeout is long, because a
 /// manager that knows no leader waits three seconds for an election before it answers.
-pub const WELCOME_TIMEOUT: Duration = Duration::from_secs(7);
+pub(crate) const WELCOME_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Maximum number of consecutive redirects to a leader. Without this limit, two managers that
 /// redirect to each other would cause an endless loop.
@@ -133,7 +133,7 @@ impl ManagerSession {
 
     /// Records a manager's epoch. Returns `false` if the epoch is stale, that is, older than the
     /// latest known one. The agent must then ignore this manager.
-    pub fn observe_epoch(&mut self, epoch: ClusterEpoch) -> bool {
+    pub(crate) fn observe_epoch(&mut self, epoch: ClusterEpoch) -> bool {
         self.epoch = self.epoch.max(epoch);
         self.epoch == epoch
     }
@@ -182,7 +182,7 @@ impl ManagerSession {
 
     /// Sets an upper limit for the heartbeat interval. If `max_period` is `None`, the interval that
     /// the manager requested is used.
-    pub fn set_max_period(&mut self, now: Moment, max_period: Option<Duration>) {
+    pub(crate) fn set_max_period(&mut self, now: Moment, max_period: Option<Duration>) {
         if std::mem::replace(&mut self.max_period, max_period) == max_period {
             return;
         }
@@ -193,7 +193,7 @@ impl ManagerSession {
     }
 
     /// Records that a message of any kind has arrived from the manager.
-    pub fn message_received(&mut self, now: Moment) {
+    pub(crate) fn message_received(&mut self, now: Moment) {
         if let SessionPhase::Open { unanswered, last_message, .. } = &mut self.phase {
             (*unanswered, *last_message) = (0, now);
         }

@@ -35,7 +35,7 @@ use unclaimed::Unclaimed;
 /// the templates with the oldest spec versions. A service that is updated every minute reaches the
 /// limit after four hours. If the manager refers to an evicted template, the agent begins a new
 /// session to get it again.
-pub const IDLE_TEMPLATES_MAX: usize = 256;
+pub(crate) const IDLE_TEMPLATES_MAX: usize = 256;
 
 /// An action for a task.
 #[derive(Clone, Debug, PartialEq)]

@@ -10,7 +10,7 @@ use skep_proto::model::Moment;
 /// waits for it. A daemon crash during this delay loses nothing, because the daemon can read the
 /// task states from the containers. But after a power failure during this delay, a task that had
 /// just started may be started again.
-pub const LAZY_DELAY: Duration = Duration::from_millis(500);
+pub(crate) const LAZY_DELAY: Duration = Duration::from_millis(500);
 
 /// Schedules and counts the writes of the task list. The writes are numbered from 1, and only one
 /// write is in progress at a time. If a write fails, the next write has a new number and also
@@ -33,7 +33,7 @@ impl WriteSchedule {
 
     /// Returns the sequence number of the disk write that will contain all changes made so far.
     #[must_use]
-    pub fn covering_write(&self) -> u64 {
+    pub(crate) fn covering_write(&self) -> u64 {
         if self.due.is_some() { self.begun + 1 } else { self.begun }
     }
 

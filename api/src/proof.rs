@@ -84,6 +84,9 @@ pub fn key(hash: &[u8; 32]) -> hmac::Key {
 }
 
 /// Returns the value that the proof signs.
+///
+/// # Errors
+/// If the handshake is not complete.
 pub fn material<Side>(session: &ConnectionCommon<Side>) -> io::Result<[u8; 32]> {
     session.export_keying_material([0; 32], LABEL, None).map_err(io::Error::other)
 }

@@ -188,6 +188,9 @@ fn bytes(labels: &BTreeMap<String, String>) -> usize {
 }
 
 /// Checks a count against its limit.
+///
+/// # Errors
+/// If it is larger.
 pub fn at_most(what: &'static str, count: usize, max: usize) -> Result<(), Invalid> {
     if count > max { Err(Invalid::TooMany { what, count, max }) } else { Ok(()) }
 }

@@ -40,7 +40,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let meter = Meter::default();
     match argument(2)?.as_str() {
         "backup" => {
-            let source = CaptureSource::Directory(argument(3)?.into());
+            let source = CaptureSource::Directory(std::path::PathBuf::from(argument(3)?).into());
             let work = format!("{target}.work").into();
             let volumes = vec![CaptureVolume { source, repositories: vec![repository], tags: Vec::new(), work }];
             let request = CaptureRequest { volumes, pause: Some(Arc::new(NoWriters)), hostname: "bench".into() };

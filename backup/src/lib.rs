@@ -18,7 +18,9 @@ mod repository;
 mod restore;
 mod storage;
 
-pub use capture::{CaptureReport, CaptureRequest, CaptureSource, CaptureVolume, NamedFile, Pause, capture};
+pub use capture::{
+    CaptureReport, CaptureRequest, CaptureSource, CaptureVolume, CapturedFolder, NamedFile, Pause, capture,
+};
 pub use error::{RepoError, RepoErrorKind};
 pub use format::{ContentId, RepositoryKey};
 pub use job::Meter;

@@ -45,7 +45,7 @@ impl Digest {
 
     /// Returns the digest in an image reference, if the reference has one.
     #[must_use]
-    pub fn of_reference(reference: &ImageReference) -> Option<Self> {
+    pub(crate) fn of_reference(reference: &ImageReference) -> Option<Self> {
         Self::parse(reference.digest()?).ok()
     }
 

@@ -120,7 +120,7 @@ pub struct Descriptor {
 impl Descriptor {
     /// Returns whether the descriptor refers to an index and not to a manifest.
     #[must_use]
-    pub fn is_index(&self) -> bool {
+    pub(crate) fn is_index(&self) -> bool {
         INDEX_TYPES.contains(&self.media_type.as_str())
     }
 

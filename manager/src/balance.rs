@@ -76,7 +76,7 @@ pub fn obstacle(service: &Service) -> Option<&'static str> {
 /// Returns how many tasks of the service may move at the same time. This is the same limit as for a
 /// rolling update. Tasks that stop first move one by one, because a service stores only one result.
 #[must_use]
-pub fn moves_at_once(service: &Service) -> usize {
+pub(crate) fn moves_at_once(service: &Service) -> usize {
     if service.moves_stop_first(&service.spec.task) {
         return 1;
     }

@@ -141,7 +141,7 @@ impl Caller {
     ///
     /// # Errors
     /// If the caller is not a node of this cluster.
-    pub fn require_node(self, state: &State) -> Result<CertifiedNode, CallerError> {
+    pub(crate) fn require_node(self, state: &State) -> Result<CertifiedNode, CallerError> {
         match self {
             Self::Local => Err(CallerError::NotANode),
             Self::Anonymous => Err(CallerError::Anonymous),
@@ -156,7 +156,7 @@ impl Caller {
     /// # Errors
     /// If the caller is not a node of this cluster, or if the cluster state has a different key for
     /// the node.
-    pub fn require_known_key(self, state: &State) -> Result<CertifiedNode, CallerError> {
+    pub(crate) fn require_known_key(self, state: &State) -> Result<CertifiedNode, CallerError> {
         let Self::Expired(identity) = self else { return self.require_node(state) };
         let CertifiedNode { node, key, .. } = known_node(identity, state)?;
         let there = state.node(node).ok_or(CallerError::Removed { node })?;
@@ -169,7 +169,7 @@ impl Caller {
     ///
     /// # Errors
     /// If the caller neither uses the local socket nor is a manager of this cluster.
-    pub fn require_manager(self, state: &State) -> Result<(), CallerError> {
+    pub(crate) fn require_manager(self, state: &State) -> Result<(), CallerError> {
         if self == Self::Local {
             return Ok(());
         }

@@ -22,7 +22,7 @@ const ED25519_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70
 /// # Panics
 /// If fixed, valid parameters cannot be signed.
 #[must_use]
-pub fn edge_identity(cluster: &Cluster) -> EdgeIdentity {
+pub(crate) fn edge_identity(cluster: &Cluster) -> EdgeIdentity {
     let next = cluster.rotation.as_ref().map(|rotation| rotation.key.as_str());
     derive(&cluster.root_key, next).expect("every seed is a key")
 }

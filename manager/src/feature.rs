@@ -28,7 +28,7 @@ pub const OLDEST: FeatureLevel = FeatureLevel::LAST_RELEASE;
 pub const NEWEST: FeatureLevel = FeatureLevel::NEWEST;
 
 /// The level of version 0.5. Its fields have the numbers 950 to 999 in their messages.
-pub const SAFE_DEFAULTS: FeatureLevel = FeatureLevel(8);
+pub(crate) const SAFE_DEFAULTS: FeatureLevel = FeatureLevel(8);
 
 /// The feature levels of one manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -146,7 +146,7 @@ impl Network {
     ///
     /// # Errors
     /// If the kernel refuses a change.
-    pub fn allow_forwarding(&self, interface: &str) -> Result<(), NetworkError> {
+    pub(crate) fn allow_forwarding(&self, interface: &str) -> Result<(), NetworkError> {
         self.state.lock().allow_forwarding(interface)
     }
 

@@ -36,6 +36,7 @@ pub use container::{
 };
 pub use lifecycle::{Runtime, RuntimeError};
 pub use security::sys::raise_open_files;
+pub use shim::sys::set_terminal_size;
 pub use skep_common::{bpf, kernel};
 pub use skep_image as image;
 pub use skep_network as network;

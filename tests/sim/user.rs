@@ -261,7 +261,6 @@ fn random_edit(rng: &mut SimRng) -> SpecEdit {
         4 => SpecEdit::Env(rng.below(3)),
         5 => SpecEdit::Zone(rng.pick(&[None, Some("a"), Some("b")]).flatten()),
         6 => SpecEdit::Rollout(random_update_config(rng, true)),
-        6 => SpecEdit::Rollout(random_rollout(rng)),
         7 => SpecEdit::Memory(rng.below(4) << 30),
         8 => SpecEdit::HostPort(rng.pick(&[0, 8_080, 8_081]).unwrap_or(0)),
         _ => SpecEdit::MaxPerNode(rng.pick(&[None, Some(1), Some(3)]).flatten()),

@@ -7,9 +7,10 @@
 //! - `backup` reads the input for a backup target.
 //!
 //! The crate knows nothing of the swarm's messages, so a change of them rebuilds no crate that runs
-//! containers; see `skep_api` for those. Programs outside Skep use the re-exports of the other crates.
+//! containers; see `skep_api` for those.
 
 pub mod backup;
+#[expect(missing_docs, reason = "the reference of Docker's API describes the fields")]
 pub mod bodies;
 pub mod build;
 pub mod registry;

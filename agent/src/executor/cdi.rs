@@ -30,7 +30,7 @@ pub struct CdiDevice {
 ///
 /// # Errors
 /// Returns a message that describes the first problem in the file.
-pub fn read_devices(text: &str) -> Result<Vec<CdiDevice>, String> {
+pub(crate) fn read_devices(text: &str) -> Result<Vec<CdiDevice>, String> {
     let file: Value = serde_yaml::from_str(text).map_err(|error| format!("it is neither JSON nor YAML: {error}"))?;
     let kind = word(&file["kind"]);
     let (_, class) = kind.split_once('/').ok_or("its kind must be VENDOR/CLASS")?;

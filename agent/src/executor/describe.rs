@@ -35,7 +35,7 @@ pub struct MachineFacts {
 /// # Errors
 /// If `/proc` cannot be read.
 #[expect(clippy::disallowed_methods, reason = "driver: reads /proc and the cgroup's limits")]
-pub fn read_machine_facts() -> io::Result<MachineFacts> {
+pub(crate) fn read_machine_facts() -> io::Result<MachineFacts> {
     let limit = MEMORY_LIMITS.into_iter().find_map(|path| fs::read_to_string(Path::new(path)).ok());
     let cpus = thread::available_parallelism().map_or(1, |n| u64::try_from(n.get()).unwrap_or(1));
     Ok(MachineFacts {
@@ -49,7 +49,7 @@ pub fn read_machine_facts() -> io::Result<MachineFacts> {
 
 /// Returns the hostname of the machine.
 #[must_use]
-pub fn machine_hostname() -> String {
+pub(crate) fn machine_hostname() -> String {
     nix::unistd::gethostname().map(|name| name.to_string_lossy().trim().to_owned()).unwrap_or_default()
 }
 

@@ -54,7 +54,7 @@ pub struct NodeFacts<'a> {
 ///
 /// # Errors
 /// If a placeholder is unknown.
-pub fn add_options(
+pub(crate) fn add_options(
     config: &mut ContainerConfig,
     order: &TaskOrder,
     node: &NodeFacts<'_>,

@@ -96,7 +96,7 @@ impl Validity {
 ///
 /// # Errors
 /// If the text contains no certificate.
-pub fn first_certificate(pem: &str) -> Result<CertificateDer<'static>, IdentityError> {
+pub(crate) fn first_certificate(pem: &str) -> Result<CertificateDer<'static>, IdentityError> {
     CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| problem("it is not in PEM"))
 }
 

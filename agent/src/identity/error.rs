@@ -125,7 +125,7 @@ impl IdentityError {
     /// Returns whether the result of a join request is unknown, because the leader was changing or
     /// there was no leader.
     #[must_use]
-    pub fn is_outcome_unknown(&self) -> bool {
+    pub(crate) fn is_outcome_unknown(&self) -> bool {
         matches!(self, Self::NotAdmitted { is_final: false, .. })
     }
 

@@ -21,7 +21,7 @@ use super::error::IdentityError;
 ///
 /// # Errors
 /// If the root is not a certificate.
-pub fn joiner_config(root: &str) -> Result<Arc<ClientConfig>, IdentityError> {
+pub(crate) fn joiner_config(root: &str) -> Result<Arc<ClientConfig>, IdentityError> {
     let builder = ClientConfig::builder_with_provider(provider());
     let builder = builder.with_safe_default_protocol_versions().map_err(TlsError::Identity)?;
     Ok(with_h2(builder.with_webpki_verifier(verifier(root_store(root)?)?).with_no_client_auth()))
@@ -44,7 +44,7 @@ pub fn unverified_config() -> Result<Arc<ClientConfig>, IdentityError> {
 ///
 /// # Errors
 /// If the text contains no certificate, or if a certificate cannot be read.
-pub fn check_trust(roots: &str) -> Result<(), IdentityError> {
+pub(crate) fn check_trust(roots: &str) -> Result<(), IdentityError> {
     verifier(root_store(roots)?)?;
     Ok(())
 }

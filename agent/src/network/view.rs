@@ -115,7 +115,7 @@ impl NetworkView {
 
     /// Returns whether this node knows a DNS name or an ingress port of a service.
     #[must_use]
-    pub fn leads_to(&self, service: ServiceId) -> bool {
+    pub(crate) fn leads_to(&self, service: ServiceId) -> bool {
         self.ports.contains_key(&service) || self.networks.values().any(|it| it.services.contains_key(&service))
     }
 

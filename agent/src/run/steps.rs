@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use skep_proto::model::TaskId;
-use skep_runtime::container::Throttle;
+use skep_runtime::lifecycle::Throttle;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 

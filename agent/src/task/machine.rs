@@ -113,7 +113,7 @@ impl TaskMachine {
 
     /// Returns whether the task is being removed.
     #[must_use]
-    pub fn is_forgetting(&self) -> bool {
+    pub(crate) fn is_forgetting(&self) -> bool {
         self.forget.is_some()
     }
 
@@ -126,7 +126,7 @@ impl TaskMachine {
     /// Returns the status to store in the task list. The message is omitted, because it can be
     /// derived from the state.
     #[must_use]
-    pub fn stored_status(&self) -> TaskStatus {
+    pub(crate) fn stored_status(&self) -> TaskStatus {
         let mut status = TaskStatus::new(self.state, self.since, "");
         if !self.error.is_empty() {
             status.error = self.error.clone();

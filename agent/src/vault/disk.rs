@@ -121,7 +121,7 @@ impl Vault {
 
     /// Returns the version of the last autolock change that was applied to all encrypted files.
     #[must_use]
-    pub fn applied_version(&self) -> u64 {
+    pub(crate) fn applied_version(&self) -> u64 {
         self.inner.lock().applied
     }
 

@@ -51,14 +51,14 @@ impl Worker {
 
     /// Returns the sequence number for a new heartbeat. Returns zero if no task needs the leader to
     /// confirm the heartbeat.
-    pub fn next_heartbeat(&mut self) -> u64 {
+    pub(crate) fn next_heartbeat(&mut self) -> u64 {
         if self.shortest_stop_after().is_some() { self.contact.next_heartbeat() } else { 0 }
     }
 
     /// Handles the leader's confirmation of heartbeat number `seq`. Returns the time of the last
     /// leader contact and the effects to execute, or `None` if `seq` is unknown. The caller must
     /// store the time before it executes the effects.
-    pub fn leader_confirmed(&mut self, now: Moment, seq: u64) -> Option<(Duration, Vec<WorkerEffect>)> {
+    pub(crate) fn leader_confirmed(&mut self, now: Moment, seq: u64) -> Option<(Duration, Vec<WorkerEffect>)> {
         let contact = self.contact.confirmed(seq)?;
         let fenced: Vec<TaskId> = self.fenced.iter().copied().collect();
         let open = fenced.into_iter().flat_map(|id| self.update_start_gate(now, id)).collect();
@@ -80,13 +80,13 @@ impl Worker {
 
     /// Returns the shortest disconnect timeout of all tasks.
     #[must_use]
-    pub fn shortest_stop_after(&self) -> Option<Duration> {
+    pub(crate) fn shortest_stop_after(&self) -> Option<Duration> {
         self.fenced.iter().filter_map(|id| self.stops_after(*id)).min()
     }
 
     /// Returns whether a task waits for contact with a leader.
     #[must_use]
-    pub fn needs_contact(&self) -> bool {
+    pub(crate) fn needs_contact(&self) -> bool {
         self.fenced.iter().filter_map(|id| self.stops_after(*id)).any(|after| !self.contact.allows_start(after))
     }
 

@@ -63,7 +63,7 @@ impl Worker {
 
     /// Does the same as [`Worker::list`], but encodes the tasks. Only changed tasks are encoded
     /// again.
-    pub fn encoded_list(&mut self) -> EncodedList {
+    pub(crate) fn encoded_list(&mut self) -> EncodedList {
         if !self.before_leaving.records.is_empty() {
             return (&self.list()).into();
         }

@@ -55,7 +55,7 @@ pub(super) fn true_or_null(is_set: bool) -> Value {
 }
 
 /// Returns the map, or null if it is empty.
-pub fn map_or_null(map: &BTreeMap<String, String>) -> Value {
+pub(crate) fn map_or_null(map: &BTreeMap<String, String>) -> Value {
     if map.is_empty() { Value::Null } else { json!(map) }
 }
 

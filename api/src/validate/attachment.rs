@@ -34,6 +34,9 @@ pub enum ConnectionProblem {
 
 /// Validates one network attachment without using the cluster state. `count` is the service's
 /// number of networks.
+///
+/// # Errors
+/// If it breaks a rule.
 pub fn check_attachment(attachment: &NetworkAttachment, count: usize) -> Result<(), ConnectionProblem> {
     if let Some(rule) = broken_attachment_rule(attachment, count) {
         return Err(ConnectionProblem::Network { network: attachment.network.clone(), rule });

@@ -24,5 +24,7 @@ mod streams;
 mod upload;
 mod walk;
 
-pub use self::request::{CaptureReport, CaptureRequest, CaptureSource, CaptureVolume, NamedFile, Pause};
+pub use self::request::{
+    CaptureReport, CaptureRequest, CaptureSource, CaptureVolume, CapturedFolder, NamedFile, Pause,
+};
 pub use self::run::capture;

@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Seek};
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use rustix::fs::ioctl_ficlone;
 use serde::{Deserialize, Serialize};
 use skep_common::duration::go_duration;
 
+use super::CapturedFolder;
 use super::catalog::{Catalog, FileContent, FileVersion};
 use super::scratch::{ScratchFile, WorkFolder, scratch_error};
 use super::settled::{SettledFiles, SettledIndex};
@@ -71,7 +71,7 @@ enum FrozenPiece {
 }
 
 pub(super) struct FrozenTree {
-    root: PathBuf,
+    root: CapturedFolder,
     catalog: Catalog,
     settled: SettledFiles,
     index: SettledIndex,
@@ -82,7 +82,12 @@ pub(super) struct FrozenTree {
 }
 
 impl FrozenTree {
-    pub(super) fn new(root: PathBuf, catalog: Catalog, mut settled: SettledFiles, work: &WorkFolder) -> Result<Self> {
+    pub(super) fn new(
+        root: CapturedFolder,
+        catalog: Catalog,
+        mut settled: SettledFiles,
+        work: &WorkFolder,
+    ) -> Result<Self> {
         let index = settled.take_index();
         let buffer = vec![0; LARGE_PIECE_BYTES as usize];
         Ok(Self {
@@ -120,7 +125,7 @@ impl FrozenTree {
     }
 
     fn not_frozen(&self) -> io::Error {
-        let message = format!("a program that was not paused has changed {}", self.root.display());
+        let message = format!("a program that was not paused has changed {}", self.root.path.display());
         RepoError::new(RepoErrorKind::PauseExpired, message).into()
     }
 

@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use rustix::fs::{FsWord, fstatfs, syncfs};
 
+use super::CapturedFolder;
 use super::catalog::{Catalog, CatalogWriter, FileContent, FileVersion};
 use super::scratch::WorkFolder;
 use super::settled::SettledFiles;
@@ -73,7 +73,7 @@ impl<'a> Precopy<'a> {
     }
 
     /// Uploads the content of all files. The targets then have every piece of the returned catalog.
-    pub(super) fn store_content(mut self, root: &Path, settled: &mut SettledFiles) -> Result<Catalog> {
+    pub(super) fn store_content(mut self, root: &CapturedFolder, settled: &mut SettledFiles) -> Result<Catalog> {
         walk(root, &mut |step| match step {
             WalkStep::Entry(entry) if entry.metadata.is_file() => match self.store_file(entry)? {
                 (_, Some(record)) => settled.add(FileVersion::of(&entry.metadata), &entry.node()?, record),
@@ -85,7 +85,7 @@ impl<'a> Precopy<'a> {
     }
 
     /// Uploads the content and the trees.
-    pub(super) fn store_live(mut self, root: &Path) -> Result<()> {
+    pub(super) fn store_live(mut self, root: &CapturedFolder) -> Result<()> {
         walk(root, &mut |step| match step {
             WalkStep::Entry(entry) => {
                 let mut node = entry.node()?;

@@ -27,7 +27,7 @@ pub trait Pause: Send + Sync {
 /// The origin of a snapshot's files.
 pub enum CaptureSource {
     /// A directory and all that is below it.
-    Directory(PathBuf),
+    Directory(CapturedFolder),
     /// A tar archive that stands for a directory.
     Tar {
         /// The archive. It is read to its end, and must fail there if its producer has failed.
@@ -115,5 +115,20 @@ impl fmt::Debug for NamedFile {
 impl fmt::Debug for CaptureRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CaptureRequest").field("volumes", &self.volumes).finish_non_exhaustive()
+    }
+}
+
+/// A directory without some of the paths below it.
+#[derive(Clone, Debug)]
+pub struct CapturedFolder {
+    /// The directory.
+    pub path: PathBuf,
+    /// These paths begin with `path`.
+    pub skipped: Vec<PathBuf>,
+}
+
+impl From<PathBuf> for CapturedFolder {
+    fn from(path: PathBuf) -> Self {
+        Self { path, skipped: Vec::new() }
     }
 }

@@ -1,6 +1,5 @@
 //! The order of a capture's steps.
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::moment::{FrozenTree, PauseLimit};
@@ -32,7 +31,7 @@ struct VolumeRun {
     tags: Vec<String>,
     time: JsonTime,
     /// The directory, if it waits for the pause.
-    pending: Option<PathBuf>,
+    pending: Option<super::CapturedFolder>,
 }
 
 fn run(request: CaptureRequest, job: &Job) -> Result<CaptureReport> {

@@ -126,7 +126,7 @@ impl TarReader<'_> {
 
     /// Adds the entries of the volume that lie outside the archive's folder, without a pause.
     fn add_surroundings(&mut self, volume: &Path) -> Result<()> {
-        walk(volume, &mut |step| {
+        walk(&volume.to_owned().into(), &mut |step| {
             let WalkStep::Entry(entry) = step else { return Ok(()) };
             let path = entry.path.strip_prefix(volume).map_err(io::Error::other)?;
             if path.starts_with(&self.below) {
@@ -163,7 +163,7 @@ impl TarReader<'_> {
 
 fn has_files(directory: &Path) -> Result<bool> {
     let mut has_files = false;
-    walk(directory, &mut |step| {
+    walk(&directory.to_owned().into(), &mut |step| {
         has_files |= matches!(step, WalkStep::Entry(entry) if !entry.metadata.is_dir());
         Ok(())
     })?;

@@ -9,11 +9,12 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{Dir, FileType, Mode, OFlags, SeekFrom, getxattr, listxattr, openat, readlinkat, seek};
 use rustix::io::Errno;
 
+use super::CapturedFolder;
 use super::settled::SettledIndex;
 use crate::error::{RepoError, Result};
 use crate::format::{DEPTH_MAX, JsonTime, ROOT_NAME, TreeNode, TreeNodeKind, Xattr};
@@ -43,18 +44,27 @@ pub(super) struct FoundEntry<'a> {
 
 type Visit<'a> = dyn FnMut(WalkStep<'_>) -> io::Result<()> + 'a;
 
-pub(super) fn walk(root: &Path, visit: &mut Visit<'_>) -> Result<()> {
+pub(super) fn walk(root: &CapturedFolder, visit: &mut Visit<'_>) -> Result<()> {
     walk_unsettled(root, &SettledIndex::default(), visit)
 }
 
 /// Like [`walk`], but only names the files that are in `settled`.
-pub(super) fn walk_unsettled(root: &Path, settled: &SettledIndex, visit: &mut Visit<'_>) -> Result<()> {
+pub(super) fn walk_unsettled(folder: &CapturedFolder, settled: &SettledIndex, visit: &mut Visit<'_>) -> Result<()> {
+    let root = &folder.path;
     let handle = rustix::fs::open(root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     let entry = handle.map_err(Into::into).and_then(|it| FoundEntry::new(ROOT_NAME.as_bytes(), root, it.into()));
-    entry.and_then(|entry| descend(&entry, 1, settled, visit)).map_err(|error| RepoError::file("read", root, error))
+    entry
+        .and_then(|entry| descend(&entry, 1, &folder.skipped, settled, visit))
+        .map_err(|error| RepoError::file("read", root, error))
 }
 
-fn descend(entry: &FoundEntry<'_>, depth: usize, settled: &SettledIndex, visit: &mut Visit<'_>) -> io::Result<()> {
+fn descend(
+    entry: &FoundEntry<'_>,
+    depth: usize,
+    skipped: &[PathBuf],
+    settled: &SettledIndex,
+    visit: &mut Visit<'_>,
+) -> io::Result<()> {
     if kind_of(&entry.metadata) != TreeNodeKind::Socket {
         visit(WalkStep::Entry(entry))?;
     }
@@ -79,11 +89,13 @@ fn descend(entry: &FoundEntry<'_>, depth: usize, settled: &SettledIndex, visit: 
             continue;
         }
         let path = entry.path.join(OsStr::from_bytes(name));
+        if skipped.contains(&path) {
+            continue;
+        }
         let walked = match openat(&entry.handle, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())
         {
-            Ok(handle) => {
-                FoundEntry::new(name, &path, handle.into()).and_then(|it| descend(&it, depth + 1, settled, visit))
-            }
+            Ok(handle) => FoundEntry::new(name, &path, handle.into())
+                .and_then(|it| descend(&it, depth + 1, skipped, settled, visit)),
             Err(Errno::NOENT) => visit(WalkStep::Vanished),
             Err(error) => Err(error.into()),
         };

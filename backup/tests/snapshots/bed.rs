@@ -125,7 +125,7 @@ impl Bed {
 
     pub(crate) fn volume(&self) -> CaptureVolume {
         CaptureVolume {
-            source: CaptureSource::Directory(self.path("data")),
+            source: CaptureSource::Directory(self.path("data").into()),
             repositories: vec![self.repository.clone()],
             tags: vec!["volume=db".into()],
             work: self.path("work"),

@@ -83,7 +83,7 @@ impl ImageDraft {
 
     /// Returns the Unix time of `SOURCE_DATE_EPOCH`.
     #[must_use]
-    pub fn epoch_seconds(&self) -> Option<i64> {
+    pub(crate) fn epoch_seconds(&self) -> Option<i64> {
         self.epoch.map(Timestamp::as_second)
     }
 

@@ -107,7 +107,8 @@ impl SwarmUpgrade<'_> {
             let names = Vec::from_iter(old.iter().map(|node| format!("{} ({})", node.name, node.version))).join(", ");
             errors.push(anyhow!(
                 "upgrade: this version does not work beside nodes before 0.4.0: {names}; first run `skep swarm \
-             upgrade` with the skep of 0.4.0, or replace skep by hand and restart all managers at once"
+                 upgrade` with the skep of 0.4.0, or replace skep by hand and restart all managers at once; `skep node rm` \
+                 removes a node that is gone"
             ));
         }
         let level = self.swarm.contact.feature_level;

@@ -11,6 +11,7 @@ use std::{fs, io};
 use skep_backup::{RepoError, RepoErrorKind};
 use skep_common::disk::sync_parent;
 use skep_engine::volume::{Volumes, data_id};
+use skep_proto::model::data::is_path;
 
 use super::install::CopyStage;
 use super::{RepoResult, local, refused};
@@ -44,12 +45,15 @@ pub(super) fn identity(volumes: &Volumes, path: &Path) -> io::Result<u64> {
     }
 }
 
+/// Returns why a source gets no snapshot, if it is a large file.
+pub(super) fn obstacle(source: &str) -> Option<String> {
+    let is_large = is_path(source) && fs::metadata(source).is_ok_and(|it| it.is_file() && it.len() > FILE_BYTES_MAX);
+    is_large.then(|| format!("the file is larger than {} MiB; mount its folder", FILE_BYTES_MAX >> 20))
+}
+
 /// Makes `folder` the content of a snapshot of a single file.
 pub(super) fn copy_file(file: &Path, folder: &Path) -> RepoResult<()> {
     let found = fs::metadata(file).map_err(failed("read", file))?;
-    if found.len() > FILE_BYTES_MAX {
-        return Err(refused(format!("the file is larger than {} MiB; mount its folder", FILE_BYTES_MAX >> 20)));
-    }
     let copy = folder.join(FILE);
     let copied = fs::create_dir_all(folder).and_then(|()| fs::copy(file, &copy));
     copied.and_then(|_| chown(&copy, Some(found.uid()), Some(found.gid()))).map_err(failed("copy", file))
@@ -61,11 +65,18 @@ pub(super) struct PathCopy {
     volumes: Volumes,
     copy: String,
     path: PathBuf,
+    /// Other data below the path, relative to it.
+    inner_paths: Vec<String>,
 }
 
 impl PathCopy {
-    pub(super) fn new(volumes: &Volumes, copy: &str, source: &str) -> Self {
-        Self { volumes: volumes.clone(), copy: copy.to_owned(), path: resolved(source) }
+    pub(super) fn new(volumes: &Volumes, copy: &str, source: &str, inner_paths: &[String]) -> Self {
+        Self {
+            volumes: volumes.clone(),
+            copy: copy.to_owned(),
+            path: resolved(source),
+            inner_paths: inner_paths.to_vec(),
+        }
     }
 
     fn parent(&self) -> &Path {
@@ -146,8 +157,26 @@ impl PathCopy {
             }
             fs::rename(self.content(), &self.path).map_err(failed("replace", &self.path))?;
         }
+        for inner in &self.inner_paths {
+            let (from, to) = (self.sibling("replaced").join(inner), self.path.join(inner));
+            carry_over(&from, &to).map_err(failed("move back", &from))?;
+        }
         sync_parent(&self.path).and_then(|()| identity(&self.volumes, &self.path)).map_err(failed("sync", &self.path))
     }
+}
+
+/// Moves other data out of a replaced folder. An older snapshot may have brought files to its place.
+fn carry_over(from: &Path, to: &Path) -> io::Result<()> {
+    // A container may have left a symbolic link on the way.
+    let is_direct = |path: &Path| path.ancestors().all(|it| !it.is_symlink());
+    if !from.exists() || !is_direct(from) || !is_direct(to) {
+        return Ok(());
+    }
+    if to.is_dir() {
+        fs::remove_dir_all(to)?;
+    }
+    fs::create_dir_all(to.parent().unwrap_or(to))?;
+    fs::rename(from, to).and_then(|()| sync_parent(to))
 }
 
 #[cfg(test)]
@@ -165,7 +194,11 @@ mod tests {
             let rows = |path: &Path| if is_file { path.to_owned() } else { path.join("rows") };
             fs::create_dir_all(rows(&path).parent().unwrap()).unwrap();
             fs::write(rows(&path), "old").unwrap();
-            let copy = PathCopy::new(&volumes, "job-0", path.to_str().unwrap());
+            let copy = PathCopy::new(&volumes, "job-0", path.to_str().unwrap(), &["in/ner".to_owned()]);
+            let inner = path.join("in/ner");
+            if !is_file {
+                fs::create_dir_all(&inner).unwrap();
+            }
             volumes.begin_restore("job-0").unwrap();
             let folder = copy.begin().unwrap();
             fs::create_dir(&folder).unwrap();
@@ -180,7 +213,7 @@ mod tests {
             copy.install().unwrap();
             volumes.abandon_restores(&|_| false).unwrap();
             let texts = [path, copy.kept().unwrap()].map(|it| fs::read_to_string(rows(&it)).unwrap());
-            assert_eq!((texts, folder.exists()), (["new", "old"].map(String::from), false));
+            assert_eq!((texts, folder.exists(), inner.exists()), (["new", "old"].map(String::from), false, !is_file));
         }
     }
 }

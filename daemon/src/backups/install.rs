@@ -91,7 +91,8 @@ impl RestoredCopy {
 
     /// Returns the copy, if it is that of a host path.
     pub(super) fn of_path(&self) -> Option<PathCopy> {
-        is_path(&self.order.source).then(|| PathCopy::new(&self.volumes, &self.copy, &self.order.source))
+        is_path(&self.order.source)
+            .then(|| PathCopy::new(&self.volumes, &self.copy, &self.order.source, &self.order.inner_paths))
     }
 
     /// Returns the folder for the files, or `None` if the copy is complete.

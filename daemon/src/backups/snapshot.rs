@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use skep_backup::{
-    CaptureRequest, CaptureSource, CaptureVolume, ContentId, Meter, Pause, RepoError, RepoErrorKind, Repository,
-    capture,
+    CaptureReport, CaptureRequest, CaptureSource, CaptureVolume, CapturedFolder, ContentId, Meter, Pause, RepoError,
+    RepoErrorKind, Repository, capture,
 };
 use skep_engine::volume::{Volume, Volumes};
 use skep_proto::model::backup_policy::{CaptureMode, Retention};
@@ -81,7 +81,7 @@ fn absence(wanted: &pb::BackupJobVolume) -> String {
 async fn copied_file(file: PathBuf, folder: PathBuf, pause: &WriterPause) -> RepoResult<CaptureSource> {
     pause.freeze().await?;
     let copied = blocking(move || host_path::copy_file(&file, &folder).map(|()| folder)).await;
-    pause.thaw().await.and(copied).map(CaptureSource::Directory)
+    pause.thaw().await.and(copied).map(|folder| CaptureSource::Directory(folder.into()))
 }
 
 fn with_remedy(error: RepoError) -> RepoError {
@@ -115,6 +115,34 @@ async fn expire(repository: &Repository, keep: Retention, newest: ContentId, sta
     let now = all.iter().find(|it| it.id == newest).map_or(0, |it| it.created_at.min(started_at));
     let expired = content_ids(retention::expired(keep, &all, now).iter().filter(|id| **id != newest))?;
     if expired.is_empty() { Ok(()) } else { repository.forget(&expired).await }
+}
+
+/// Gives each large file an error. The other volumes of the job still get their snapshots.
+fn refuse_large_files(job: &mut pb::BackupJob) {
+    for volume in &mut job.volumes {
+        if let Some(obstacle) = host_path::obstacle(&volume.source) {
+            volume.repositories.iter_mut().for_each(|place| place.error.clone_from(&obstacle));
+        }
+    }
+}
+
+/// Writes the results of a capture into its job, and lets older snapshots expire.
+async fn record(job: &mut pb::BackupJob, report: CaptureReport, repositories: &[Vec<Repository>], keep: Retention) {
+    let results: Vec<_> = report.snapshots.into_iter().flatten().zip(repositories.concat()).collect();
+    for (place, (result, repository)) in open_places(&mut job.volumes).into_iter().zip(results) {
+        match result {
+            Ok(info) => {
+                place.snapshot = info.id.to_string();
+                place.size_bytes = info.bytes;
+                place.added_bytes = info.added_bytes;
+                let expired = expire(&repository, keep, info.id, job.started_at).await;
+                // A run that keeps everything says nothing about deletions.
+                let has_tried = keep.union(Retention::ALL) != keep;
+                place.findings.get_or_insert_default().expiry_error = has_tried.then(|| error_text(&expired));
+            }
+            Err(error) => place.error = error.to_string(),
+        }
+    }
 }
 
 /// Takes the new snapshots of a job back if no file has changed, and names the earlier ones instead.
@@ -161,6 +189,7 @@ impl BackupWorker {
         if job.cause() == pb::SnapshotCause::Job && job.awaited_until == 0 {
             return Err(refused("the daemon was restarted during the upload, and the job may have changed the files"));
         }
+        refuse_large_files(job);
         let repositories = self.open_all(job).await;
         let repositories = self.without_own_storage(job, repositories).await;
         let mending = Mending::begin(job, &repositories, meter).await;
@@ -178,11 +207,13 @@ impl BackupWorker {
             let asked = wanted.clone();
             let found = blocking(move || find(&volumes, &asked)).await?;
             let work = self.containers.volumes().snapshot_dir().join(&found.name);
-            let mut source = CaptureSource::Directory(found.path.clone());
+            let skipped = wanted.inner_paths.iter().map(|inner| found.path.join(inner)).collect();
+            let mut source = CaptureSource::Directory(CapturedFolder { path: found.path.clone(), skipped });
             // The mounts of containers name a host path as it was written.
             let names = [found.path.clone(), wanted.source.clone().into()];
             if found.path.is_file() {
-                let pause = WriterPause::new(self.containers.clone(), names.into(), policy.max_pause);
+                let names = if policy.mode == CaptureMode::Live { Vec::new() } else { names.into() };
+                let pause = WriterPause::new(self.containers.clone(), names, policy.max_pause);
                 source = copied_file(found.path, work.join("file"), &pause).await?;
             } else if let CaptureMode::Command(text) = &policy.mode
                 && let Some((output, command)) = command::start(&self.containers, &found, wanted, text).await?
@@ -209,21 +240,7 @@ impl BackupWorker {
         job.pause_ms = pause.map_or(0, |pause| millis(pause.longest()));
         let report = report.map_err(with_remedy)?;
         job.pause_ms = millis(report.pause);
-        let results: Vec<_> = report.snapshots.into_iter().flatten().zip(repositories.concat()).collect();
-        for (place, (result, repository)) in open_places(&mut job.volumes).into_iter().zip(results) {
-            match result {
-                Ok(info) => {
-                    place.snapshot = info.id.to_string();
-                    place.size_bytes = info.bytes;
-                    place.added_bytes = info.added_bytes;
-                    let expired = expire(&repository, keep, info.id, job.started_at).await;
-                    // A run that keeps everything says nothing about deletions.
-                    let has_tried = keep.union(Retention::ALL) != keep;
-                    place.findings.get_or_insert_default().expiry_error = has_tried.then(|| error_text(&expired));
-                }
-                Err(error) => place.error = error.to_string(),
-            }
-        }
+        record(job, report, &repositories, keep).await;
         if job.cause() == pb::SnapshotCause::Job {
             drop_if_unchanged(job, &repositories.concat()).await;
         }

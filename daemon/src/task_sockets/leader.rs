@@ -45,5 +45,5 @@ async fn publish(address: Option<&str>, identity: &Identity, leader: &watch::Sen
 }
 
 async fn connect(address: &str, identity: &Identity) -> Result<Channel, ConnectError> {
-    Ok(TlsConnect::new(identity)?.connect(address).await?)
+    TlsConnect::new(identity)?.connect(address).await
 }

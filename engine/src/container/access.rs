@@ -100,7 +100,7 @@ impl Containers {
     ///
     /// # Errors
     /// If there is no such container, if it is being removed, or if its writable layer was deleted.
-    pub async fn find_files(&self, reference: &str) -> Result<FoundFiles, ContainerError> {
+    pub(crate) async fn find_files(&self, reference: &str) -> Result<FoundFiles, ContainerError> {
         self.find_files_for(reference, FilesAccess::Own).await
     }
 
@@ -215,7 +215,7 @@ impl Containers {
     ///
     /// # Errors
     /// If there is no such container.
-    pub fn publish_event(
+    pub(crate) fn publish_event(
         &self,
         reference: &str,
         action: &str,

@@ -8,9 +8,10 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use skep_runtime::Runtime;
 use skep_runtime::container::{
-    ExecSpec, LogTarget, ProcessInfo, ProgramStreams, ResourceUsage, StreamSelection, TerminalSize, read_logs,
+    ExecSpec, LogTarget, ProcessInfo, ProgramStreams, ResourceUsage, StreamSelection, TerminalSize,
 };
 use skep_runtime::lifecycle::Hold;
+use skep_runtime::lifecycle::read_logs;
 use skep_runtime::logs::{LogItem, LogQuery};
 use tokio::sync::mpsc;
 

@@ -46,7 +46,7 @@ pub enum BindSource {
 impl BindSource {
     /// Returns the path on this machine.
     #[must_use]
-    pub fn into_path(self) -> PathBuf {
+    pub(crate) fn into_path(self) -> PathBuf {
         let (Self::Host(path) | Self::Volume(path) | Self::Daemon(path)) = self;
         path
     }

@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use skep_runtime::RuntimeError;
-use skep_runtime::container::{
-    ExecSpec, ProgramStreams, RunningExec, StreamSelection, TerminalSize, set_terminal_size,
-};
+use skep_runtime::container::{ExecSpec, ProgramStreams, RunningExec, StreamSelection, TerminalSize};
+use skep_runtime::set_terminal_size;
 use tokio::sync::watch;
 
 use super::checks::exec_action;

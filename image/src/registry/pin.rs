@@ -47,7 +47,7 @@ impl Registries {
     /// Checks whether the digest in `image` (`NAME@DIGEST`) is really the id of an image that was
     /// loaded on this node as `NAME`. If so, returns that id. Nodes must not try to pull such an
     /// image, because no registry knows the digest.
-    pub async fn loaded_id_in_name(&self, image: &str) -> Option<String> {
+    pub(crate) async fn loaded_id_in_name(&self, image: &str) -> Option<String> {
         let name = ImageReference::parse(image).ok()?;
         let digest = name.digest()?;
         let id = self.loaded_id(&name).await?.to_string();

@@ -5,7 +5,7 @@ use skep_proto::model::{PortConfig, Protocol, PublishMode};
 /// The range from which ports are chosen. Docker uses the same range. The ephemeral ports of Linux
 /// (`net.ipv4.ip_local_port_range`) begin above this range, so outgoing connections do not use
 /// published ports.
-pub const DYNAMIC: std::ops::RangeInclusive<u16> = 30_000..=32_767;
+pub(crate) const DYNAMIC: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
 /// All ports of the range are taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -13,11 +13,11 @@ use crate::store::{LeaderState, State};
 
 /// Maximum number of tasks that are listed in a progress report. Most terminals cannot show more
 /// lines. The totals in the report include all tasks.
-pub const MOVES_SHOWN_MAX: usize = 64;
+pub(crate) const MOVES_SHOWN_MAX: usize = 64;
 
 /// Returns the progress of a node. A node that does not exist is reported as converged.
 #[must_use]
-pub fn node_progress(state: &State, leader_state: &LeaderState, id: NodeId) -> pb::NodeProgress {
+pub(crate) fn node_progress(state: &State, leader_state: &LeaderState, id: NodeId) -> pb::NodeProgress {
     let Some(node) = state.node(id) else {
         return pb::NodeProgress { removed: true, converged: true, ..Default::default() };
     };

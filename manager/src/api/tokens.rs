@@ -90,7 +90,7 @@ impl TokenOptions {
 
 /// Looks up a join token by its secret. Returns `None` if the token was replaced.
 #[must_use]
-pub fn with_secret(cluster: &Cluster, secret: TokenSecret) -> Option<String> {
+pub(crate) fn with_secret(cluster: &Cluster, secret: TokenSecret) -> Option<String> {
     let granted = cluster.grants.iter().filter(|grant| !grant.is_rotated).map(|grant| &grant.token);
     let mut all = granted.chain([&cluster.worker_token, &cluster.manager_token]);
     let is_it = |text: &&String| text.parse::<JoinToken>().is_ok_and(|token| token.secret == secret);

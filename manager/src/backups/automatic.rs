@@ -25,11 +25,15 @@ const WORK_FACTOR: u32 = 30;
 /// The same for the pause, which may so take a second in five minutes.
 const PAUSE_FACTOR: u32 = 300;
 
+/// Snapshots add at most this much in five minutes, because expired data stays for a day or two.
+const PERIOD_BYTES_MAX: u64 = 32 << 20;
+
 /// Returns the time after which other nodes get the next snapshot, unless the hourly one comes first.
 pub(super) fn period(status: &pb::RepositoryStatus) -> Duration {
     let work = Duration::from_millis(status.work_ms).saturating_mul(WORK_FACTOR);
     let pause = Duration::from_millis(status.pause_ms).saturating_mul(PAUSE_FACTOR);
-    PERIOD_MIN.max(work).max(pause)
+    let room = Duration::from_secs(status.added_bytes.saturating_mul(PERIOD_MIN.as_secs()) / PERIOD_BYTES_MAX);
+    PERIOD_MIN.max(work).max(pause).max(room)
 }
 
 /// Returns the changes that add, pause, resume or withdraw the target. `secret` must serve nothing else,

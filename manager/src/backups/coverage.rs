@@ -62,7 +62,7 @@ fn is_plain_volume(spec: &ServiceSpec, source: &str, path: &str) -> bool {
 /// Returns whether a written mount is of a kind that gets snapshots.
 fn is_coverable(state: &State, spec: &ServiceSpec, source: &str, path: &str) -> bool {
     if is_path(source) {
-        return host_paths::is_data(state, spec, source, path) && host_paths::inner_path(state, source).is_none();
+        return host_paths::is_data(state, spec, source, path);
     }
     is_plain_volume(spec, source, path)
 }
@@ -393,7 +393,6 @@ pub(crate) fn plan_notices(state: &State, (id, spec): (ServiceId, &ServiceSpec),
                 "it is a configuration file on the host (add `:ro` to its mount)",
             ),
             (is_other_path, "it is a host path (add `:ro` if it is only read, or put the data into a named volume)"),
-            (host_paths::inner_path(state, &source).is_some(), "it contains another written path"),
             (is_shared || !is_coverable(state, spec, &source, path), "it has mount options, or is on shared storage"),
             (targets.is_empty() && !held.is_empty(), "it holds the files of its target"),
             (targets.is_empty(), "it has no target (see `skep backup-target add --help`)"),

@@ -6,11 +6,11 @@ use std::path::Path;
 
 use skep_proto::model::backup_policy::{PROJECT_DATA_LABEL, policy_label};
 use skep_proto::model::mount::clean_path;
-use skep_proto::model::{MountKind, ServiceSpec};
+use skep_proto::model::{MountKind, NodeId, ServiceSpec};
 
 use crate::data::overlap::holds_state;
 use crate::feature;
-use crate::store::State;
+use crate::store::{DataClaim, State};
 
 /// The folders of container engines. Monitoring tools mount them at the same place, like those of a database.
 const ENGINE_FOLDERS: [&str; 4] = ["/var/lib/docker", "/var/lib/containerd", "/var/lib/kubelet", "/var/lib/skep"];
@@ -21,6 +21,7 @@ pub(super) fn is_data(state: &State, spec: &ServiceSpec, source: &str, target: &
     let mut relative = spec.labels.get(PROJECT_DATA_LABEL).into_iter().flat_map(|list| list.split(':'));
     let is_meant = relative.any(|it| clean_path(it) == clean_path(target))
         || holds_state(spec, target)
+        || spec.task.container.has_database_at(target)
         || spec.labels.contains_key(&policy_label(target));
     is_meant
         && state.feature_level() >= feature::SAFE_DEFAULTS
@@ -28,9 +29,12 @@ pub(super) fn is_data(state: &State, spec: &ServiceSpec, source: &str, target: &
         && !ENGINE_FOLDERS.iter().any(|it| Path::new(source).starts_with(it) || Path::new(it).starts_with(source))
 }
 
-/// Returns a written path below `source`. A restore of the outer folder would take its data back in time, too.
-pub(super) fn inner_path<'a>(state: &'a State, source: &str) -> Option<&'a str> {
+/// Returns the written paths below `source`, relative to it, on one node or on any. They have their own snapshots,
+/// and a restore of the outer folder must not take them back in time.
+pub(super) fn inner_paths(state: &State, source: &str, node: Option<NodeId>) -> Vec<String> {
     let prefix = format!("{source}/");
-    let paths = state.watched_paths().range(prefix.clone()..).take_while(move |it| it.starts_with(&prefix));
-    paths.map(String::as_str).find(|path| state.claims().on_source(path).any(|it| state.claimant(it).is_some()))
+    let is_used = |it: &DataClaim| state.claimant(it).is_some() && node.is_none_or(|node| it.node == node);
+    let below = state.watched_paths().range(prefix.clone()..).take_while(|it| it.starts_with(&prefix));
+    let written = below.filter(|path| state.claims().on_source(path).any(is_used));
+    written.map(|path| path[prefix.len()..].to_owned()).collect()
 }

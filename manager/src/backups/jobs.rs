@@ -180,6 +180,7 @@ fn update_status(
             let is_measured = is_incremental && !result.holder.is_empty() && level >= feature::SAFE_DEFAULTS;
             *status = pb::RepositoryStatus {
                 work_ms: if is_measured { now.0.saturating_sub(job.started_at) } else { 0 },
+                added_bytes: if is_measured { result.added_bytes } else { 0 },
                 tried_at: now.0,
                 failures: 0,
                 error,

@@ -320,14 +320,10 @@ impl RestoreDraft<'_> {
                 other.service, job.node_name
             ));
         }
-        if is_path(&source) {
-            if !claims.iter().any(|it| self.state.claimant(it).is_some()) {
-                return Err("no service writes to this path; deploy the stack, or give a name with --as".to_owned());
-            }
-            if let Some(inner) = host_paths::inner_path(self.state, &source) {
-                return Err(format!("it would also replace the path {inner}; give a name with --as"));
-            }
+        if is_path(&source) && !claims.iter().any(|it| self.state.claimant(it).is_some()) {
+            return Err("no service writes to this path; deploy the stack, or give a name with --as".to_owned());
         }
+        let inner_paths = host_paths::inner_paths(self.state, &source, None);
         let mut labels: BTreeMap<String, String> = record.labels.clone();
         if image_volume_path(&source).is_some() {
             let user = claims.iter().find(|it| self.state.claimant(it).is_some());
@@ -338,6 +334,6 @@ impl RestoreDraft<'_> {
         }
         let replaced_ids = ids.into_iter().collect();
         let (volume, is_refresh) = (record.volume.clone(), self.request.replaces);
-        Ok(pb::BackupJobVolume { volume, source, labels, replaced_ids, is_refresh, ..Default::default() })
+        Ok(pb::BackupJobVolume { volume, source, labels, replaced_ids, is_refresh, inner_paths, ..Default::default() })
     }
 }

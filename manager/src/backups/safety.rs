@@ -94,6 +94,7 @@ impl SafetyDraft<'_, '_> {
             policy: with_keep(copy.map_or("", CoveredCopy::policy_text), Retention::ALL),
             service: copy.map(|it| it.spec.name.to_string()).unwrap_or_default(),
             labels: self.state.claims().on_source(&record.source).next().map(anonymous_labels).unwrap_or_default(),
+            inner_paths: super::host_paths::inner_paths(self.state, &record.source, Some(node)),
             ..Default::default()
         }
     }

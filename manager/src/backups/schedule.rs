@@ -11,7 +11,7 @@ use skep_proto::pb::{self, BackupJobKind};
 
 use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, update_records};
 use super::jobs::{ended, job_repository, new_job, put};
-use super::{SnapshotError, automatic, holders, lost_copies, retention, safety};
+use super::{SnapshotError, automatic, holders, host_paths, lost_copies, retention, safety};
 use crate::feature;
 use crate::store::{Change, State};
 
@@ -137,7 +137,8 @@ fn due_job(
             }
         }
     }
-    (!targets.is_empty()).then(|| snapshot_job(state, group, &|name| targets.contains(name), now, seed))
+    let uses = |it: &pb::RepositoryStatus| targets.contains(it.target.as_str()) && !lacks_room(it, now);
+    (!targets.is_empty()).then(|| snapshot_job(state, group, &uses, now, seed))
 }
 
 /// Returns whether a member of a group asks for a snapshot on another node.
@@ -150,13 +151,12 @@ fn is_due_on_nodes(
 ) -> bool {
     let node = copy.node(state);
     if status.failures > 0 {
-        // A volume that no holder has ever had room for would fill their disks again and again.
-        let is_too_large = status.saved_at == 0 && status.error.contains(HOLDER_FULL);
-        let rests = is_too_large && status.failures > FAILURES_LASTING && now < Moment(status.tried_at) + OVERRUN_DELAY;
-        return !rests && is_due(status, &copy.policy, now);
+        return !lacks_room(status, now) && is_due(status, &copy.policy, now);
     }
     // The group gets its snapshots together, so a member that fails sets the pace.
-    let fails = |(_, record): &Member<'_>| record.status(&status.target).is_some_and(|it| it.failures > 0);
+    let fails = |(_, record): &Member<'_>| {
+        record.status(&status.target).is_some_and(|it| it.failures > 0 && !lacks_room(it, now))
+    };
     if group.iter().any(fails) || node.is_some_and(|it| holders::is_awaited(state, it, &status.holder, now)) {
         return false;
     }
@@ -164,6 +164,12 @@ fn is_due_on_nodes(
     is_due(status, &copy.policy, now)
         || (is_frequent && node.is_some() && now.since(Moment(status.saved_at)) >= automatic::period(status))
         || node.is_some_and(|it| holders::must_change(state, it, &status.holder, now))
+}
+
+/// Returns whether a volume rests for which no holder has ever had room. It would fill their disks again and again.
+fn lacks_room(status: &pb::RepositoryStatus, now: Moment) -> bool {
+    let is_too_large = status.saved_at == 0 && status.error.contains(HOLDER_FULL);
+    is_too_large && status.failures > FAILURES_LASTING && now < Moment(status.tried_at) + OVERRUN_DELAY
 }
 
 fn is_due(status: &pb::RepositoryStatus, policy: &BackupPolicy, now: Moment) -> bool {
@@ -188,7 +194,7 @@ pub(super) fn overdue_at(status: &pb::RepositoryStatus, policy: &BackupPolicy) -
 fn snapshot_job(
     state: &State,
     group: &[Member<'_>],
-    uses: &dyn Fn(&str) -> bool,
+    uses: &dyn Fn(&pb::RepositoryStatus) -> bool,
     now: Moment,
     seed: &mut Seed,
 ) -> pb::BackupJob {
@@ -208,7 +214,7 @@ fn snapshot_job(
         } else if copy.node(state) != Some(node) {
             job.error = format!("the data of volume {} is no longer on node {}", record.volume, record.node_name);
         }
-        let repositories = wanted(record).filter(|it| uses(&it.target)).map(|it| destination(state, record, it, node));
+        let repositories = wanted(record).filter(|it| uses(it)).map(|it| destination(state, record, it, node));
         job.volumes.push(pb::BackupJobVolume {
             backup: record.name.clone(),
             volume: record.volume.clone(),
@@ -218,6 +224,7 @@ fn snapshot_job(
             policy: retention::job_policy(state, copy, record),
             service: copy.spec.name.to_string(),
             labels: anonymous_labels(&copy.claim),
+            inner_paths: host_paths::inner_paths(state, &record.source, Some(node)),
             ..Default::default()
         });
     }
@@ -284,7 +291,7 @@ pub(super) fn requested_snapshots(
     for group in groups(state, &copies, true) {
         let found = members(state, &group);
         if found.len() == group.len() && found.iter().any(|(copy, _)| is_meant(copy)) {
-            jobs.push(snapshot_job(state, &found, &uses, now, seed));
+            jobs.push(snapshot_job(state, &found, &|it| uses(&it.target), now, seed));
         }
     }
     if jobs.is_empty() {

@@ -17,11 +17,11 @@ use crate::limits::SIGNING_REQUEST_BYTES_MAX;
 
 /// Name of the root certificate. Manager certificates contain this name too, because every manager
 /// can act as the CA.
-pub const CA_NAME: &str = "skep-ca";
+pub(crate) const CA_NAME: &str = "skep-ca";
 
 /// Lifetime of a root certificate. Docker uses the same value. Replacing the root affects every
 /// node, so the root should live longer than the hardware.
-pub const ROOT_LIFE: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
+pub(crate) const ROOT_LIFE: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 
 /// The subject of a node certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,7 +87,7 @@ pub fn sign_request(root: &Root<'_>, request: &str, subject: Subject, now: Momen
 ///
 /// # Errors
 /// If the key or the root cannot be used.
-pub fn sign_for_key(root: &Root<'_>, key: &str, subject: Subject, now: Moment) -> Result<String, CaError> {
+pub(crate) fn sign_for_key(root: &Root<'_>, key: &str, subject: Subject, now: Moment) -> Result<String, CaError> {
     let key = KeyPair::from_pem(key).map_err(CaError::Key)?;
     let request = CertificateParams::default().serialize_request(&key).and_then(|request| request.pem());
     sign_request(root, &request.map_err(CaError::Key)?, subject, now)
@@ -97,7 +97,7 @@ pub fn sign_for_key(root: &Root<'_>, key: &str, subject: Subject, now: Moment) -
 ///
 /// # Errors
 /// If signing fails.
-pub fn sign_root(key: &KeyPair, now: Moment) -> Result<String, CaError> {
+pub(crate) fn sign_root(key: &KeyPair, now: Moment) -> Result<String, CaError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, CA_NAME);
@@ -114,7 +114,7 @@ pub fn sign_root(key: &KeyPair, now: Moment) -> Result<String, CaError> {
 ///
 /// # Errors
 /// If one of the two roots cannot be used.
-pub fn cross_sign(old: &Root<'_>, next: &str, next_key: &str, now: Moment) -> Result<String, CaError> {
+pub(crate) fn cross_sign(old: &Root<'_>, next: &str, next_key: &str, now: Moment) -> Result<String, CaError> {
     let key = KeyPair::from_pem(old.key).map_err(CaError::Root)?;
     let issuer = Issuer::from_ca_cert_pem(old.certificate, key).map_err(CaError::Root)?;
     let next_key = KeyPair::from_pem(next_key).map_err(CaError::NewRoot)?;

@@ -20,11 +20,11 @@ use crate::store::{LeaderState, RotationProgress, State};
 /// Maximum number of nodes that renew their certificates at the same time. This limits the load on
 /// the leader. For each renewal, the leader needs a few milliseconds to sign a certificate and
 /// write a Raft log entry.
-pub const RENEWALS_MAX: usize = 30;
+pub(crate) const RENEWALS_MAX: usize = 30;
 
 /// Time after which an unfinished renewal no longer counts towards [`RENEWALS_MAX`]. This lets
 /// another node start its renewal while the slow node keeps retrying.
-pub const RENEWAL_TIME_MAX: Duration = Duration::from_secs(10);
+pub(crate) const RENEWAL_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The progress of one node in the rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub struct RotationGoal {
 
 /// Returns the progress of each node, or an empty list if no rotation is running.
 #[must_use]
-pub fn rotation_nodes(state: &State, leader_state: &LeaderState, goal: &RotationGoal) -> Vec<RotationNode> {
+pub(crate) fn rotation_nodes(state: &State, leader_state: &LeaderState, goal: &RotationGoal) -> Vec<RotationNode> {
     let Some(rotation) = state.cluster().and_then(|cluster| cluster.rotation.as_ref()) else { return Vec::new() };
     let rotation_node = |node: &skep_proto::model::Node| {
         let credentials = leader_state.credentials(node.id);
@@ -136,7 +136,7 @@ pub fn finished(cluster: &Cluster, worker_token: String, manager_token: String) 
 
 /// Returns the nodes that have no new certificate at the end of the rotation.
 #[must_use]
-pub fn left_behind(nodes: &[RotationNode]) -> BTreeSet<NodeId> {
+pub(crate) fn left_behind(nodes: &[RotationNode]) -> BTreeSet<NodeId> {
     nodes.iter().filter(|node| !node.is_certified).map(|node| node.id).collect()
 }
 

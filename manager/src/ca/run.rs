@@ -153,14 +153,14 @@ pub(crate) fn generate_cluster(spec: ClusterSpec, now: Moment) -> Result<Cluster
 ///
 /// # Errors
 /// If a key cannot be generated.
-pub fn generate_root() -> Result<(String, String), CaError> {
+pub(crate) fn generate_root() -> Result<(String, String), CaError> {
     let key = KeyPair::generate().map_err(CaError::Key)?;
     Ok((sign_root(&key, sys::now())?, key.serialize_pem()))
 }
 
 /// Generates a join token that contains a new secret.
 #[must_use]
-pub fn generate_token(digest: RootDigest) -> String {
+pub(crate) fn generate_token(digest: RootDigest) -> String {
     JoinToken { digest, secret: TokenSecret::new(sys::random_bits()) }.to_string()
 }
 

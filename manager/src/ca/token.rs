@@ -46,7 +46,7 @@ pub fn check_token(cluster: &Cluster, token: &str, now: Moment) -> Result<Accept
 /// Refunds one use of a join token. Called when a machine joined with the token but never
 /// connected. Returns the updated cluster, or `None` if the token has no usage limit.
 #[must_use]
-pub fn return_use(cluster: &Cluster, token: &str, role: NodeRole) -> Option<Cluster> {
+pub(crate) fn return_use(cluster: &Cluster, token: &str, role: NodeRole) -> Option<Cluster> {
     let token: JoinToken = token.parse().ok()?;
     let mut cluster = cluster.clone();
     let is_it = |grant: &&mut Grant| grant.role == role && grant.used > 0 && same_secret(&token, &grant.token);
@@ -65,7 +65,7 @@ pub fn digest(root_pem: &str) -> Option<RootDigest> {
 
 /// Returns the digest that a node reports if it trusts exactly these root certificates.
 #[must_use]
-pub fn trust_digest(pem: &str) -> RootDigest {
+pub(crate) fn trust_digest(pem: &str) -> RootDigest {
     let ders: Vec<CertificateDer<'_>> = CertificateDer::pem_slice_iter(pem.as_bytes()).filter_map(Result::ok).collect();
     RootDigest::of_ders(ders.iter().map(AsRef::as_ref))
 }

@@ -63,7 +63,7 @@ fn local_tie<'t, 'a>(ties: &'t [DataTie<'a>]) -> Option<(NodeId, &'t DataTie<'a>
 impl State {
     /// Returns the slot of a service with at most one replica.
     #[must_use]
-    pub fn only_slot(&self, service: &Service) -> Slot {
+    pub(crate) fn only_slot(&self, service: &Service) -> Slot {
         let stays = |task: &&Task| task.desired != DesiredState::Remove;
         let occupied = self.tasks_of(service.id).find(stays).map(|task| task.slot);
         occupied.or_else(|| self.slots_by_data_age(service).first().copied()).unwrap_or(Slot::Replica(1))
@@ -91,7 +91,7 @@ impl State {
     /// Returns the only node on which a waiting task may run, or `None` if the task is not bound to
     /// a node.
     #[must_use]
-    pub fn only_node(&self, service: &Service, task: &Task, now: Moment) -> Option<NodeId> {
+    pub(crate) fn only_node(&self, service: &Service, task: &Task, now: Moment) -> Option<NodeId> {
         let bound = || self.volume_binding(service, task).filter(|binding| binding.holds(now));
         task.node.or_else(|| bound().map(|binding| binding.node))
     }
@@ -133,7 +133,7 @@ impl DataView<'_> {
 
     /// Returns the home of a service that has at most one replica.
     #[must_use]
-    pub fn only_home(&self) -> Option<(NodeId, String)> {
+    pub(crate) fn only_home(&self) -> Option<(NodeId, String)> {
         let service = self.state.service(self.id).filter(|_| self.spec.mode.is_single())?;
         self.home(self.state.remaining_slot(service), None)
     }
@@ -145,7 +145,7 @@ impl DataView<'_> {
         let stays = |task: &&Task| used_node(task).is_some() && task.desired != DesiredState::Remove;
         let replaced = replaced.and_then(|id| self.state.task(id)).filter(|task| used_node(task).is_some());
         let previous = replaced.or_else(|| self.state.slot(service.id, slot).filter(stays).last());
-        previous.filter(has_data).and_then(used_node)
+        previous.filter(has_data).and_then(used_node).or_else(|| self.state.recorded_node(service, slot))
     }
 
     /// Returns whether a source binds a slot to a node that the slot has used.

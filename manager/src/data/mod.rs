@@ -76,7 +76,7 @@ pub struct DataView<'a> {
 impl<'a> DataView<'a> {
     /// Returns the view of a spec that a service has, or is about to get.
     #[must_use]
-    pub fn of_spec(state: &'a State, id: ServiceId, spec: &'a ServiceSpec) -> Self {
+    pub(crate) fn of_spec(state: &'a State, id: ServiceId, spec: &'a ServiceSpec) -> Self {
         Self { state, id, spec, task: &spec.task }
     }
 

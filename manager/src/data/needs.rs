@@ -79,7 +79,7 @@ impl DataNeeds {
 
     /// Returns the only node that the needs allow, if there is such a node.
     #[must_use]
-    pub fn only_node(&self) -> Option<NodeId> {
+    pub(crate) fn only_node(&self) -> Option<NodeId> {
         self.needs.iter().find(|need| need.nodes.len() == 1)?.nodes.first().copied()
     }
 }
@@ -134,7 +134,7 @@ impl State {
 
 impl<'a> DataView<'a> {
     /// Returns the mounts that all slots have in common, each with its source.
-    pub fn common_mounts(&self) -> impl Iterator<Item = (DataMount, String)> + use<'a> {
+    pub(crate) fn common_mounts(&self) -> impl Iterator<Item = (DataMount, String)> + use<'a> {
         let (id, spec) = (self.id, self.spec);
         self.data_targets().filter(|(mount, _)| !mount.is_per_slot).map(move |(mount, _)| {
             let source = mount.source_of(id, spec, 1);
@@ -258,7 +258,7 @@ impl<'a> DataView<'a> {
 
     /// Returns whether all tasks of this service fit on one node.
     #[must_use]
-    pub fn fits_on_one_node(&self) -> bool {
+    pub(crate) fn fits_on_one_node(&self) -> bool {
         let is_spread = self.task.placement.max_replicas_per_node.is_some()
             || self.task.has_slot_data()
             || !State::host_ports(&self.spec.ports).is_empty();
@@ -379,7 +379,7 @@ impl<'a> DataView<'a> {
     /// Returns whether a node has yet to say if it has one of the paths. A node that is not ready
     /// matters only while no other node has the path.
     #[must_use]
-    pub fn awaits_reports(&self) -> bool {
+    pub(crate) fn awaits_reports(&self) -> bool {
         let paths = self.data_targets().map(|(mount, _)| mount.source_of(self.id, self.spec, 1));
         paths.filter(|path| self.state.watched_paths().contains(path)).any(|path| {
             let is_found = self.state.data_holders(&path).next().is_some();

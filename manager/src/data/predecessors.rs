@@ -23,7 +23,7 @@ impl State {
     /// Returns the node and the slot of each unfinished task of a removed service that wrote to this
     /// service's data. Such a task may still write to it.
     #[must_use]
-    pub fn slots_of_predecessors(&self, service: &Service) -> BTreeSet<(NodeId, Slot)> {
+    pub(crate) fn slots_of_predecessors(&self, service: &Service) -> BTreeSet<(NodeId, Slot)> {
         if self.removed_services().next().is_none() {
             return BTreeSet::new();
         }

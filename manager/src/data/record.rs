@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use skep_proto::model::cache::has_only_caches;
-use skep_proto::model::data::{image_volume_path, image_volume_source};
+use skep_proto::model::data::{image_volume_path, image_volume_source, is_temporary};
 use skep_proto::model::data_mark::{DataContent, DataMark};
 use skep_proto::model::{DataKind, DataMount, DesiredState, Node, NodeState, Revision, Service, Slot, Task, TaskState};
 
@@ -88,11 +88,11 @@ impl ClaimBatch<'_> {
                 continue;
             }
             let reported = state.node(claim.node).and_then(|node| mark_on(node, &claim.source));
-            if let Some(mark) = reported
-                && claim.is_assumed()
-            {
-                let is_shared = state.data_holders(&claim.source).any(|it| it == (claim.node, DataKind::Shared));
-                self.add(vec![(claim.key(), mark.id.map(|_| DataClaim { mark, is_shared, ..claim.clone() }))]);
+            let is_shared = || state.data_holders(&claim.source).any(|it| it == (claim.node, DataKind::Shared));
+            if claim.is_assumed() && (reported.is_some() || is_shared()) {
+                let mark = reported.unwrap_or_default();
+                let seen = mark.id.map(|_| DataClaim { mark, is_shared: is_shared(), ..claim.clone() });
+                self.add(vec![(claim.key(), seen)]);
                 continue;
             }
             if state.is_disowned(claim) {
@@ -394,7 +394,11 @@ impl<'a> DataUse<'a> {
     fn has_written_unseen(&self, mount: &DataMount, source: &str) -> bool {
         let is_owned = self.view.task.owned_mounts(self.service.spec.mode).any(|it| it == *mount);
         let may_be_local = self.view.kind(self.node.id, source).is_none_or(DataKind::is_local);
-        is_owned && may_be_local && has_run(self.task) && !mount.source.contains(".Node.")
+        is_owned
+            && may_be_local
+            && !is_temporary(source.as_ref())
+            && has_run(self.task)
+            && !mount.source.contains(".Node.")
     }
 
     /// Returns whether the task has run on a copy of its own, because it got its node before another service's claim.

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use skep_proto::model::data::is_temporary;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, Service, Slot, Task};
 
@@ -112,7 +113,7 @@ impl<'a> DataView<'a> {
         let (state, name) = (self.state, self.spec.name.folded());
         let is_unmarked = |node| state.node(node).is_some_and(|node| mark_on(node, source).is_none());
         let is_socket = state.data_holders(source).any(|(node, kind)| kind == DataKind::Shared && is_unmarked(node));
-        if is_socket || ["/tmp", "/var/tmp"].contains(&source) {
+        if is_socket || is_temporary(source.as_ref()) {
             return Vec::new();
         }
         let users: Vec<&Service> = if is_per_slot {

@@ -72,7 +72,7 @@ pub(super) fn running_tasks(state: &State, node: NodeId) -> impl Iterator<Item =
 
 /// Returns the statuses to commit for a report. A keeper can only end running tasks of its own node.
 #[must_use]
-pub fn ended_tasks(state: &State, node: NodeId, report: pb::AbsenceReport) -> Vec<ObservedStatus> {
+pub(crate) fn ended_tasks(state: &State, node: NodeId, report: pb::AbsenceReport) -> Vec<ObservedStatus> {
     let away = Duration::from_millis(report.away_ms);
     let ended: BTreeMap<_, _> = report.ended.into_iter().filter_map(|said| intake::read_report(said).ok()).collect();
     let observe = |task: &Task| {

@@ -14,10 +14,10 @@ use crate::store::{ChangedTasks, State};
 
 /// Maximum number of tasks in one message. This many tasks need about 40 KiB, not counting their
 /// specs.
-pub const PAGE_TASKS_MAX: usize = 512;
+pub(crate) const PAGE_TASKS_MAX: usize = 512;
 /// Maximum size of the specs in one message, in bytes. A larger spec gets its own message. gRPC
 /// allows much larger messages.
-pub const PAGE_BYTES_MAX: usize = 1 << 20;
+pub(crate) const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// The assignments that a session has already sent to its agent.
 #[derive(Clone, Debug, Default)]
@@ -118,7 +118,7 @@ impl SentAssignments {
     }
 
     /// Records that the agent reported the end of a task.
-    pub fn task_ended(&mut self, task: TaskId) {
+    pub(crate) fn task_ended(&mut self, task: TaskId) {
         if !self.complete || self.tasks.contains_key(&task) {
             self.ended.insert(task);
         }

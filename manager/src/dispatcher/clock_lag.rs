@@ -40,7 +40,7 @@ impl ClockLag {
 
     /// Returns whether the check was so late that it must not mark any node as down.
     #[must_use]
-    pub fn is_too_long(self) -> bool {
+    pub(crate) fn is_too_long(self) -> bool {
         self.late > STALL
     }
 

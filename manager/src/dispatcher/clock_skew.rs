@@ -48,7 +48,7 @@ impl ClockSkew {
     /// node's clock when the heartbeat was sent, or 0 if the agent does not know the time.
     /// `delay_ms` is the expected network delay. Returns a report if the difference has changed
     /// enough.
-    pub fn add_sample(&mut self, sent_at: u64, delay_ms: u64, received_at: Moment) -> Option<SkewReport> {
+    pub(crate) fn add_sample(&mut self, sent_at: u64, delay_ms: u64, received_at: Moment) -> Option<SkewReport> {
         if sent_at == 0 {
             return None;
         }

@@ -92,7 +92,7 @@ impl FenceTimers {
 /// Returns a final status for each task on a node that leaves the swarm. The agent has said that no
 /// task runs there any more, and the agent will send no further report.
 #[must_use]
-pub fn tasks_of_leaving_node(state: &State, node: NodeId, now: Moment) -> Vec<ObservedStatus> {
+pub(crate) fn tasks_of_leaving_node(state: &State, node: NodeId, now: Moment) -> Vec<ObservedStatus> {
     let held = state.tasks_on(node).filter(|task| task.holds_resources());
     held.map(|task| stopped(task, now, "its node has left the swarm")).collect()
 }

@@ -39,7 +39,7 @@ const RETURN_COST: Duration = Duration::from_millis(10);
 /// stable as nodes join and leave. This saves messages, because each new period must be sent to
 /// every node.
 #[must_use]
-pub fn scaled_period(wanted: Duration, nodes: usize) -> Duration {
+pub(crate) fn scaled_period(wanted: Duration, nodes: usize) -> Duration {
     let least = nodes.saturating_mul(1_000) / HEARTBEATS_PER_SECOND_MAX;
     let times = u64::try_from(least).unwrap_or(u64::MAX).div_ceil(millis(wanted).max(1)).max(1);
     wanted.saturating_mul(u32::try_from(times).unwrap_or(u32::MAX))
@@ -48,7 +48,7 @@ pub fn scaled_period(wanted: Duration, nodes: usize) -> Duration {
 /// Returns the heartbeat period of one node. The result is up to a tenth shorter than `period`,
 /// depending on the node's id. So the heartbeats of many nodes do not arrive together.
 #[must_use]
-pub fn jittered_period(period: Duration, node: NodeId) -> Duration {
+pub(crate) fn jittered_period(period: Duration, node: NodeId) -> Duration {
     let tenths_of_percent = u32::try_from(node.bits() % 100).unwrap_or(0);
     period * (1000 - tenths_of_percent) / 1000
 }
@@ -77,7 +77,7 @@ impl HeartbeatSettings {
 
     /// Changes the heartbeat period. If this shortens the grace period, the old grace period
     /// applies one last time, so that the nodes have time to learn of the change.
-    pub fn set_period(&mut self, period: Duration, now: Moment) {
+    pub(crate) fn set_period(&mut self, period: Duration, now: Moment) {
         let grace = self.grace(now);
         if std::mem::replace(&mut self.period, period) != period {
             self.previous_grace = Some((grace, now + grace));
@@ -103,7 +103,7 @@ impl HeartbeatSettings {
 /// cluster does not need such a long wait, and the wait would delay the replacement of the old
 /// leader's tasks.
 #[must_use]
-pub fn return_grace(period: Duration, nodes: usize) -> Duration {
+pub(crate) fn return_grace(period: Duration, nodes: usize) -> Duration {
     grace(period).max(RETURN_TIME_MIN) + return_work(nodes)
 }
 

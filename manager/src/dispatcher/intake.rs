@@ -67,7 +67,7 @@ pub struct AgentHello {
 
 /// Reads a `Hello` message. Also returns the names of the fields that were too long.
 #[must_use]
-pub fn read_hello(hello: pb::Hello) -> (AgentHello, ShortenedTexts) {
+pub(crate) fn read_hello(hello: pb::Hello) -> (AgentHello, ShortenedTexts) {
     let (description, mut cut) = read_description(hello.description.unwrap_or_default());
     let mut managers = hello.managers;
     let named = managers.len();
@@ -93,7 +93,7 @@ pub fn read_hello(hello: pb::Hello) -> (AgentHello, ShortenedTexts) {
 /// Reads the credentials of an agent. Returns `None` if the digest of a root certificate is too
 /// long.
 #[must_use]
-pub fn read_credentials(said: pb::Credentials) -> Option<NodeCredentials> {
+pub(crate) fn read_credentials(said: pb::Credentials) -> Option<NodeCredentials> {
     let pb::Credentials { root, trust, lock } = said;
     (root.len().max(trust.len()) <= DIGEST_LEN).then_some(NodeCredentials { root, trust, lock })
 }
@@ -101,7 +101,7 @@ pub fn read_credentials(said: pb::Credentials) -> Option<NodeCredentials> {
 /// Reads a node description. If the labels are too long in total, the last labels are dropped. A
 /// label is never shortened, because it would then be a different label.
 #[must_use]
-pub fn read_description(said: pb::NodeDescription) -> (Box<NodeDescription>, ShortenedTexts) {
+pub(crate) fn read_description(said: pb::NodeDescription) -> (Box<NodeDescription>, ShortenedTexts) {
     let mut cut = ShortenedTexts::default();
     let mut read = NodeDescription::from(said);
     let mut name = |what, text: &mut String| *text = cut.shorten(what, std::mem::take(text), NAME_BYTES_MAX);
@@ -133,7 +133,7 @@ pub fn read_description(said: pb::NodeDescription) -> (Box<NodeDescription>, Sho
 ///
 /// # Errors
 /// If the report is malformed, or if a field is too long and cannot be shortened.
-pub fn read_report(said: pb::TaskReport) -> Result<(TaskId, TaskStatus), DispatchError> {
+pub(crate) fn read_report(said: pb::TaskReport) -> Result<(TaskId, TaskStatus), DispatchError> {
     let task = TaskId::from_bytes(&said.task).map_err(|error| DispatchError::Message(error.into()))?;
     let mut status = required(said.status, "task report", "status")?;
     let too_large = |what, size: usize, max| {

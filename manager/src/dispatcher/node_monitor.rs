@@ -187,7 +187,7 @@ impl NodeMonitor {
     /// Processes the report of a keeper whose daemon has been away for the time `away`. A node with
     /// a session stays ready until this session has been silent for the whole grace period, because
     /// its daemon may only be slow.
-    pub fn handle_absence(
+    pub(crate) fn handle_absence(
         &mut self,
         state: &State,
         now: Moment,

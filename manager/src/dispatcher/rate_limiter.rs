@@ -46,7 +46,7 @@ impl RateLimiter {
 
 /// Returns how much a message counts against its node's rate limit.
 #[must_use]
-pub fn price(message: &pb::AgentMessage) -> Duration {
+pub(crate) fn price(message: &pb::AgentMessage) -> Duration {
     let Some(message) = &message.message else { return MESSAGE_PRICE };
     let (bytes, more) = match message {
         // Skip measuring the size of heartbeats, because they make up nearly all messages.

@@ -210,7 +210,7 @@ impl SessionRegistry {
 
 /// Creates a message that ends a session for this reason.
 #[must_use]
-pub fn end_session_because(reason: &str) -> pb::EndSession {
+pub(crate) fn end_session_because(reason: &str) -> pb::EndSession {
     pb::EndSession { reason: reason.to_owned(), ..Default::default() }
 }
 

@@ -135,17 +135,17 @@ impl NodeSession {
 
     /// Sets the root certificates that the agent must trust. The next update sends them if the
     /// agent currently trusts different roots.
-    pub fn set_trusted_roots(&mut self, trust: &TrustedRoots) {
+    pub(crate) fn set_trusted_roots(&mut self, trust: &TrustedRoots) {
         self.trust.clone_from(trust);
     }
 
     /// Sets the agent's credentials.
-    pub fn set_credentials(&mut self, credentials: NodeCredentials) {
+    pub(crate) fn set_credentials(&mut self, credentials: NodeCredentials) {
         self.credentials = Some(credentials);
     }
 
     /// Sets whether the agent must renew its certificate now.
-    pub fn set_renewal(&mut self, renew: bool) {
+    pub(crate) fn set_renewal(&mut self, renew: bool) {
         self.is_to_renew = renew;
     }
 

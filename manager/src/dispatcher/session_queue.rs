@@ -48,7 +48,7 @@ pub enum SessionAction {
 /// current time. Call this right before the message is sent. Otherwise the agent would count the
 /// time that the message spent in the send queue as network delay.
 #[must_use]
-pub fn with_timestamps(mut message: pb::ManagerMessage, hello_at: Moment, now: Moment) -> pb::ManagerMessage {
+pub(crate) fn with_timestamps(mut message: pb::ManagerMessage, hello_at: Moment, now: Moment) -> pb::ManagerMessage {
     if let Some(ToAgent::Welcome(welcome)) = &mut message.message {
         (welcome.clock_ms, welcome.hello_ms) = (now.0, hello_at.0);
     }
@@ -124,13 +124,13 @@ impl SessionQueue {
     }
 
     /// Sets the credentials that the agent sent in its `Hello` message.
-    pub fn set_credentials(&mut self, credentials: NodeCredentials) {
+    pub(crate) fn set_credentials(&mut self, credentials: NodeCredentials) {
         self.machine.set_credentials(credentials);
     }
 
     /// Sets whether the node must renew its certificate. [`SessionQueue::refresh`] sends this to
     /// the node.
-    pub fn set_renewal(&mut self, renew: bool) {
+    pub(crate) fn set_renewal(&mut self, renew: bool) {
         self.machine.set_renewal(renew);
     }
 

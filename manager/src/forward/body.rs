@@ -86,7 +86,7 @@ impl ReplayBody {
 
     /// Stops buffering the body. Call this once the response has started, because the request will
     /// not be retried after that.
-    pub fn stop_storing(&self) {
+    pub(crate) fn stop_storing(&self) {
         self.0.lock().is_stored = false;
     }
 }

@@ -12,10 +12,10 @@ use crate::caller::{Caller, CallerError, CertifiedNode, ForwardedBy, PeerAddress
 use crate::store::State;
 
 /// Header that identifies the original caller of a forwarded request. Only managers may set it.
-pub const CALLER: HeaderName = HeaderName::from_static("skep-caller");
+pub(crate) const CALLER: HeaderName = HeaderName::from_static("skep-caller");
 /// Response header that declines a forwarded call: the manager is not the leader and did not
 /// execute the call. The value is the leader's Raft id, or 0 if the leader is unknown.
-pub const NOT_LEADING: HeaderName = HeaderName::from_static("skep-not-leading");
+pub(crate) const NOT_LEADING: HeaderName = HeaderName::from_static("skep-not-leading");
 
 /// Value of the caller header for a caller without a certificate.
 const ANONYMOUS: &str = "anonymous";
@@ -59,7 +59,7 @@ impl RequestOrigin {
 
     /// Returns whether another manager forwarded the request.
     #[must_use]
-    pub fn is_forwarded(&self) -> bool {
+    pub(crate) fn is_forwarded(&self) -> bool {
         self.via.is_some()
     }
 
@@ -138,7 +138,7 @@ pub(super) fn refusal(error: ForwardError) -> Response<Body> {
 /// Reads the [`NOT_LEADING`] response header. Returns the leader's Raft id, or 0 if the leader is
 /// unknown. Returns `None` if the header is missing.
 #[must_use]
-pub fn declined(headers: &HeaderMap) -> Option<u64> {
+pub(crate) fn declined(headers: &HeaderMap) -> Option<u64> {
     let value = headers.get(&NOT_LEADING)?;
     Some(value.to_str().ok().and_then(|text| text.parse().ok()).unwrap_or(0))
 }

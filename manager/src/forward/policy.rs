@@ -91,7 +91,7 @@ pub fn allows_stale_read(path: &str) -> bool {
 /// call. The confirmation ensures that a read sees all acknowledged changes, and that a write is
 /// checked against the caller's current rights.
 #[must_use]
-pub fn needs_linearizable_read(path: &str) -> bool {
+pub(crate) fn needs_linearizable_read(path: &str) -> bool {
     [
         certificates_server::SERVICE_NAME,
         backups_server::SERVICE_NAME,

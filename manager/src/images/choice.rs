@@ -36,7 +36,7 @@ impl ImageCandidate {
     /// Returns whether this tag hides the image with the same name in another registry. A build does
     /// not, if its name can be one of the user's own repositories there.
     #[must_use]
-    pub fn hides_registry(&self) -> bool {
+    pub(crate) fn hides_registry(&self) -> bool {
         let origin = self.tag.origin();
         origin == ImageOrigin::Push || (origin == ImageOrigin::Build && !self.repository.contains('/'))
     }
@@ -82,7 +82,7 @@ pub fn stored(state: &State, name: &ImageReference) -> Vec<ImageCandidate> {
 /// Returns whether a service has pinned this name in another registry. An outage of that registry
 /// must not let a node replace the image.
 #[must_use]
-pub fn is_from_registry(state: &State, name: &ImageReference) -> bool {
+pub(crate) fn is_from_registry(state: &State, name: &ImageReference) -> bool {
     let repository = name.repository();
     state.services().map(|service| &service.spec.task.container).any(|container| {
         let pin = if container.image_digest.is_empty() { &container.image } else { &container.image_digest };

@@ -13,7 +13,7 @@ use crate::limits::IMAGE_BLOBS_MAX;
 use crate::store::{Change, State};
 
 /// Number of nodes that store each image.
-pub const COPIES: usize = 2;
+pub(crate) const COPIES: usize = 2;
 
 /// Maximum number of registry names for one image. Further names replace the oldest.
 const HOSTS_MAX: usize = 16;
@@ -43,7 +43,7 @@ pub fn pinned<'s>(state: &'s State, digest: &str) -> Option<&'s pb::ImageContent
 
 /// Returns the images whose repository and digest are in a spec. A digest alone gives no access.
 #[must_use]
-pub fn used_by<'s>(state: &'s State, container: &ContainerSpec) -> Vec<&'s pb::ImageContent> {
+pub(crate) fn used_by<'s>(state: &'s State, container: &ContainerSpec) -> Vec<&'s pb::ImageContent> {
     let keys = keys_in(container);
     all(state).map(|(_, image)| image).filter(|image| keys_of(image).any(|key| keys.contains(&key))).collect()
 }
@@ -56,13 +56,13 @@ pub fn is_live(state: &State, node: NodeId) -> bool {
 
 /// Returns the holders that are not down.
 #[must_use]
-pub fn live_holders(state: &State, image: &pb::ImageContent) -> Vec<NodeId> {
+pub(crate) fn live_holders(state: &State, image: &pb::ImageContent) -> Vec<NodeId> {
     image.holder_ids().filter(|id| is_live(state, *id)).collect()
 }
 
 /// Returns the number of copies that are possible now.
 #[must_use]
-pub fn copies_wanted(state: &State) -> usize {
+pub(crate) fn copies_wanted(state: &State) -> usize {
     state.nodes().filter(|node| is_live(state, node.id)).take(COPIES).count().max(1)
 }
 
@@ -121,7 +121,7 @@ pub fn edit((object, image): (&Object, &pb::ImageContent), change: impl FnOnce(&
 
 /// Sets the holders. While copies are missing, earlier holders that are down stay, because they may
 /// return.
-pub fn set_holders(state: &State, image: &mut pb::ImageContent, mut holders: Vec<NodeId>) {
+pub(crate) fn set_holders(state: &State, image: &mut pb::ImageContent, mut holders: Vec<NodeId>) {
     if holders.len() < COPIES {
         holders.extend(image.holder_ids().filter(|id| state.node(*id).is_some() && !is_live(state, *id)));
     }
@@ -240,7 +240,7 @@ pub fn is_stored(state: &State, digest: &str) -> bool {
 
 /// Returns the name of an image that `spec` adds to those of `live`, and that no live node stores.
 #[must_use]
-pub fn lost_image(state: &State, spec: &ServiceSpec, live: Option<&ServiceSpec>) -> Option<String> {
+pub(crate) fn lost_image(state: &State, spec: &ServiceSpec, live: Option<&ServiceSpec>) -> Option<String> {
     let present = live.map(|live| used_by(state, &live.task.container)).unwrap_or_default();
     let mut added = used_by(state, &spec.task.container).into_iter().filter(|image| !present.contains(image));
     // Another repository, or another manifest with the same image id, can have the content.

@@ -16,7 +16,7 @@ use super::records::{all, removal};
 use crate::store::{Change, State};
 
 /// An image stays this long without a user, because its service or its index is stored after it.
-pub const GRACE: Duration = Duration::from_secs(3_600);
+pub(crate) const GRACE: Duration = Duration::from_secs(3_600);
 
 /// A build stays only this long if a revision uses a newer one of its repository.
 const REPLACED_GRACE: Duration = Duration::from_secs(120);
@@ -27,7 +27,7 @@ type ImageKey = (String, String);
 /// Returns the keys with which a spec refers to images. A name with a registry can mean the repository
 /// with or without it.
 #[must_use]
-pub fn keys_in(container: &ContainerSpec) -> Vec<ImageKey> {
+pub(crate) fn keys_in(container: &ContainerSpec) -> Vec<ImageKey> {
     let mut keys = Vec::new();
     for text in container.images() {
         let Ok(name) = ImageReference::parse(text) else { continue };
@@ -40,7 +40,7 @@ pub fn keys_in(container: &ContainerSpec) -> Vec<ImageKey> {
 }
 
 /// Returns the keys that refer to an image.
-pub fn keys_of(image: &pb::ImageContent) -> impl Iterator<Item = ImageKey> {
+pub(crate) fn keys_of(image: &pb::ImageContent) -> impl Iterator<Item = ImageKey> {
     image.pins().map(|pin| (image.repository.clone(), pin.to_owned()))
 }
 

@@ -101,17 +101,11 @@ impl ReadProgress {
 
     /// Records an error of an agent, and returns whether the reader has not seen it yet. A failed
     /// subscription is retried, so the same error can arrive many times.
-    pub fn is_new_error(&mut self, error: &str) -> bool {
+    pub(crate) fn is_new_error(&mut self, error: &str) -> bool {
         if self.agent_errors.len() >= AGENT_ERRORS_MAX {
             self.agent_errors.clear();
         }
         self.agent_errors.insert(error.to_owned())
-    }
-
-    /// Returns whether some log lines are temporarily unavailable. Their node may send them later.
-    #[must_use]
-    pub fn has_missing(&self) -> bool {
-        !self.missing.is_empty()
     }
 
     /// Like [`Self::next_on_leader`], but uses only the replicated states of tasks.
@@ -121,7 +115,7 @@ impl ReadProgress {
 
     /// Returns a subscription for each task that has no subscription yet, or whose subscription has
     /// failed. Only `leader` knows the tasks that have started but are not healthy yet.
-    pub fn next_on_leader(&mut self, state: &State, leader: &LeaderState) -> NextSubscriptions {
+    pub(crate) fn next_on_leader(&mut self, state: &State, leader: &LeaderState) -> NextSubscriptions {
         let mut wanted: BTreeMap<(NodeId, SubscriptionKind), Vec<TaskId>> = BTreeMap::new();
         let mut down: BTreeMap<NodeId, usize> = BTreeMap::new();
         let unsubscribed = self.unsubscribed(state, leader);
@@ -176,20 +170,20 @@ impl ReadProgress {
     /// Marks the logs of these tasks as missing, because their subscription has failed.
     /// [`ReadProgress::next`] then subscribes to them again. Returns the number of newly marked
     /// tasks.
-    pub fn mark_missing(&mut self, tasks: &[TaskId]) -> usize {
+    pub(crate) fn mark_missing(&mut self, tasks: &[TaskId]) -> usize {
         self.subscribed.retain(|task| !tasks.contains(task));
         tasks.iter().filter(|task| self.missing.insert(**task)).count()
     }
 
     /// Undoes [`ReadProgress::mark_missing`] for these tasks, because their node has started to
     /// answer. Returns how many of the tasks had been marked as missing.
-    pub fn mark_available(&mut self, tasks: &[TaskId]) -> usize {
+    pub(crate) fn mark_available(&mut self, tasks: &[TaskId]) -> usize {
         tasks.iter().filter(|task| self.missing.remove(task)).count()
     }
 
     /// Removes the lines that the reader already has.
     #[must_use]
-    pub fn without_duplicates(&mut self, lines: Vec<pb::LogLine>) -> Vec<pb::LogLine> {
+    pub(crate) fn without_duplicates(&mut self, lines: Vec<pb::LogLine>) -> Vec<pb::LogLine> {
         lines.into_iter().filter(|line| self.is_new(line)).collect()
     }
 
@@ -242,7 +236,7 @@ pub fn unfinished(state: &State, mut tasks: Vec<TaskId>) -> Vec<TaskId> {
 
 /// Returns the message that tells the reader that a node has reconnected.
 #[must_use]
-pub fn reconnected_message(state: &State, node: NodeId) -> String {
+pub(crate) fn reconnected_message(state: &State, node: NodeId) -> String {
     format!("node {} answers again; its logs continue", name(state, node))
 }
 
@@ -252,7 +246,7 @@ fn name(state: &State, node: NodeId) -> String {
 
 /// Returns the warning that the logs of some tasks on a node are missing.
 #[must_use]
-pub fn missing_message(state: &State, node: NodeId, tasks: usize, why: &str) -> String {
+pub(crate) fn missing_message(state: &State, node: NodeId, tasks: usize, why: &str) -> String {
     let name = name(state, node);
     let tasks = if tasks == 1 { "a task".to_owned() } else { format!("{tasks} tasks") };
     format!("incomplete logs: node {name} {why}; the logs of {tasks} are missing")
@@ -350,11 +344,11 @@ mod tests {
         let lines = |times: &[(u64, &str)]| times.iter().map(|(at, text)| line(task, *at, text)).collect::<Vec<_>>();
         assert_eq!(progress.without_duplicates(lines(&[(1, "a"), (2, "b"), (2, "c")])).len(), 3);
         progress.mark_missing(&first.tasks);
-        assert!(progress.has_missing());
+        assert!(!progress.missing.is_empty());
         let second = progress.next(&world.state).subscriptions.remove(0);
         assert_eq!((second.node, second.options.since, second.options.tail), (first.node, 2, -1));
         assert_eq!(progress.mark_available(&second.tasks), first.tasks.len());
-        assert!(!progress.has_missing());
+        assert!(progress.missing.is_empty());
         let new_lines = progress.without_duplicates(lines(&[
             (1, "a"),
             (2, "b"),

@@ -43,7 +43,7 @@ impl CallSchedule {
 
     /// Schedules the next call to this address, with backoff. The calls repeat until that manager
     /// has joined the current epoch.
-    pub fn postpone(&mut self, address: &str, now: Moment) {
+    pub(crate) fn postpone(&mut self, address: &str, now: Moment) {
         let wait = self.0.get(address).map_or(RETRY_DELAY.first, |(_, wait)| RETRY_DELAY.after(*wait));
         self.0.insert(address.to_owned(), (now + wait, wait));
     }

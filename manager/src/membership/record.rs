@@ -27,7 +27,7 @@ pub fn join_change(state: &State, node: NodeId, status: &ManagerStatus) -> Resul
 /// Returns the change that demotes a node. Returns `None` if the node's spec already has the worker
 /// role.
 #[must_use]
-pub fn demotion_change(state: &State, node: NodeId) -> Option<Change> {
+pub(crate) fn demotion_change(state: &State, node: NodeId) -> Option<Change> {
     let there: &Arc<Node> = state.node(node)?;
     let spec = NodeSpec { role: NodeRole::Worker, ..there.spec.clone() };
     let change = Change::SetNodeSpec { node, if_version: there.meta.version, spec };

@@ -26,7 +26,12 @@ pub fn force_new_cluster(state: &State, node: NodeId, status: &ManagerStatus, no
 /// Returns the first transaction of a cluster that is restored from a backup. The new node
 /// `newcomer` becomes the only manager.
 #[must_use]
-pub fn restore_backup(state: &State, newcomer: &Node, status: &ManagerStatus, now: Moment) -> Option<Transaction> {
+pub(crate) fn restore_backup(
+    state: &State,
+    newcomer: &Node,
+    status: &ManagerStatus,
+    now: Moment,
+) -> Option<Transaction> {
     new_epoch(state, as_manager(newcomer, status), now)
 }
 

@@ -87,7 +87,7 @@ async fn apply_step(store: &Store, consensus: &dyn Consensus, step: MembershipSt
 }
 
 /// Removes nodes that never connected, until `stop` is cancelled.
-pub async fn remove_unconnected_nodes(store: Store, stop: CancellationToken) {
+pub(crate) async fn remove_unconnected_nodes(store: Store, stop: CancellationToken) {
     stop.run_until_cancelled(check_unconnected(&store)).await;
 }
 

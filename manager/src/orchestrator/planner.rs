@@ -188,7 +188,7 @@ impl Planner {
     /// Handles a batch that was refused because the disk is full. From now on, new tasks go into
     /// separate batches. Returns `true` if the batch only added tasks: the loop can then continue
     /// with the next batch. Otherwise all services must be planned again.
-    pub fn handle_full_disk(&mut self, batch: &TransactionBatch, now: Moment) -> bool {
+    pub(crate) fn handle_full_disk(&mut self, batch: &TransactionBatch, now: Moment) -> bool {
         self.is_disk_full = true;
         if batch.has_only_additional_tasks {
             batch.owners.iter().flatten().for_each(|service| self.queue.schedule(*service, now + FULL_DISK_RETRY));

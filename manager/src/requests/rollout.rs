@@ -137,7 +137,7 @@ pub fn resume(service: &Service, now: Moment) -> Result<Change, RolloutError> {
 /// Scaling must not create a spec version here, because that would restart the failed update. The
 /// update would then stop another running task, and the new slots would get the spec that failed.
 #[must_use]
-pub fn scale_in_pause(service: &Service, if_version: u64, spec: &ServiceSpec) -> Option<Change> {
+pub(crate) fn scale_in_pause(service: &Service, if_version: u64, spec: &ServiceSpec) -> Option<Change> {
     let Mode::Replicated { replicas } = spec.mode else { return None };
     let status = service.update_status.as_ref()?;
     let applies = status.state == UpdateState::Paused

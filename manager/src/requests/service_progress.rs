@@ -26,7 +26,7 @@ use crate::store::{LeaderState, State};
 
 /// Maximum number of slots that are listed in a progress report. Most terminals cannot show more
 /// lines. The totals in the report include all slots.
-pub const SLOTS_SHOWN_MAX: usize = 64;
+pub(crate) const SLOTS_SHOWN_MAX: usize = 64;
 
 /// How many tasks of a service should run, and how many run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,7 +47,7 @@ struct ServiceProgressBuilder<'a> {
 /// Returns the task counts for `skep service ls`. They include tasks of older spec versions,
 /// because these tasks still run during an update.
 #[must_use]
-pub fn count_tasks(state: &State, service: &Service) -> TaskCount {
+pub(crate) fn count_tasks(state: &State, service: &Service) -> TaskCount {
     let runs =
         |task: &&Task| task.desired.is_live() && task.status.state == TaskState::Running && has_contact(state, task);
     let running = state.slots(service.id).filter(|(_, tasks)| tasks.iter().any(runs)).count();

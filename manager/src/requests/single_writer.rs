@@ -8,7 +8,7 @@ use crate::store::State;
 /// Returns a message if a task is ready to start but must wait for an older task in its slot. The
 /// task waits if the older task's node is down, because the older task may still run there.
 #[must_use]
-pub fn wait_reason(state: &State, task: &Task) -> Option<String> {
+pub(crate) fn wait_reason(state: &State, task: &Task) -> Option<String> {
     if task.desired != DesiredState::Ready {
         return None;
     }

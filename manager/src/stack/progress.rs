@@ -31,7 +31,7 @@ const FAILING_START_MAX: Duration = Duration::from_secs(30);
 /// duration is capped, because on a busy machine the check may have mostly waited for a CPU. The
 /// cap grows with the number of tasks and services.
 #[must_use]
-pub fn pause_after_check(state: &State, cost: Duration) -> Duration {
+pub(crate) fn pause_after_check(state: &State, cost: Duration) -> Duration {
     let items = u32::try_from(state.task_count() + state.service_count()).unwrap_or(u32::MAX);
     let cost = cost.min(ITEM_COST_MAX.saturating_mul(items));
     if cost < Duration::from_millis(1) { Duration::ZERO } else { cost * PAUSE_FACTOR }
@@ -39,7 +39,7 @@ pub fn pause_after_check(state: &State, cost: Duration) -> Duration {
 
 /// Returns the progress of a stack for a client.
 #[must_use]
-pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> pb::StackProgress {
+pub(crate) fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> pb::StackProgress {
     let stack = state.stack(name).map(|(_, stack)| stack);
     let mut warnings = Vec::new();
     let entry = |service: &Service| {

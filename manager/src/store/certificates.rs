@@ -14,7 +14,7 @@ use skep_proto::pb::{
 use super::{Change, State};
 
 /// The value of the ACME directory with which the leader orders and renews nothing.
-pub const ACME_OFF: &str = "off";
+pub(crate) const ACME_OFF: &str = "off";
 
 /// A change of the certificates. `Debug` omits the keys.
 #[derive(Clone, PartialEq)]
@@ -147,21 +147,21 @@ fn secret_failure(record: &HostRecord, now: Moment) -> CertificateStatus {
 
 impl State {
     /// Returns the certificate that the edges must use for each host and wildcard.
-    pub fn served_certificates(&self) -> impl Iterator<Item = (&str, &CertificateWithKey)> {
+    pub(crate) fn served_certificates(&self) -> impl Iterator<Item = (&str, &CertificateWithKey)> {
         let table = &*self.certificates;
         table.hosts.values().filter_map(|record| Some((record.host.as_str(), table.served(record)?.pem.as_ref()?)))
     }
 
     /// Returns the challenge by which the leader recognizes the edges of its swarm.
     #[must_use]
-    pub fn own_challenge(&self) -> AcmeChallenge {
+    pub(crate) fn own_challenge(&self) -> AcmeChallenge {
         let id = self.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default();
         AcmeChallenge { token: "skep-self-check".to_owned(), key_authorization: id, ..Default::default() }
     }
 
     /// Returns all challenges that the edges must answer over HTTP or TLS.
     #[must_use]
-    pub fn acme_challenges(&self) -> Vec<AcmeChallenge> {
+    pub(crate) fn acme_challenges(&self) -> Vec<AcmeChallenge> {
         let open = self.certificates.hosts.values().filter_map(|record| record.order.as_ref()?.challenge.clone());
         open.filter(|it| !is_public_wildcard(&it.host)).chain([self.own_challenge()]).collect()
     }
@@ -187,7 +187,7 @@ impl State {
 
     /// Returns the status of the certificate for the host of a route with TLS.
     #[must_use]
-    pub fn certificate_status(&self, host: &str, now: Moment) -> CertificateStatus {
+    pub(crate) fn certificate_status(&self, host: &str, now: Moment) -> CertificateStatus {
         match self.certificates.hosts.get(host) {
             Some(record) => self.certificates.status(record, now),
             None => CertificateStatus { host: host.to_owned(), ..Default::default() },
@@ -195,7 +195,7 @@ impl State {
     }
 
     /// Switches ACME off in a restored state, before a manager starts with it.
-    pub fn switch_acme_off(&mut self) {
+    pub(crate) fn switch_acme_off(&mut self) {
         let issuers = &mut Arc::make_mut(&mut self.certificates).issuers;
         ACME_OFF.clone_into(&mut issuers.acme.get_or_insert_default().directory);
     }

@@ -63,7 +63,7 @@ impl Topics {
 impl ChangedObjects {
     /// Adds the changes of `other` that belong to these topics. Returns whether there were any such
     /// changes.
-    pub fn merge_topics(&mut self, other: &Self, topics: Topics) -> bool {
+    pub(crate) fn merge_topics(&mut self, other: &Self, topics: Topics) -> bool {
         let of = |wanted: bool, is_there: bool| wanted && is_there;
         let news = [
             of(topics.services, !other.services.is_empty()),

@@ -30,7 +30,7 @@ pub fn encode(transactions: &[Transaction]) -> Vec<u8> {
 /// Encodes transactions and appends them to `bytes`, which may already contain an encoded log
 /// entry. The result is a single entry with the old transactions followed by the new ones. Returns
 /// the new transactions as protobuf messages, which can be passed to [`read_messages`].
-pub fn append_encoded(bytes: &mut Vec<u8>, transactions: &[Transaction]) -> Vec<pb::Transaction> {
+pub(crate) fn append_encoded(bytes: &mut Vec<u8>, transactions: &[Transaction]) -> Vec<pb::Transaction> {
     let entry = pb::Entry { transactions: transactions.iter().map(Into::into).collect() };
     bytes.reserve(entry.encoded_len());
     entry.encode_raw(bytes);
@@ -48,13 +48,13 @@ pub fn decode(bytes: &[u8]) -> Result<Vec<Result<Transaction, Refusal>>, prost::
 
 /// Returns whether the bytes of a log entry contain exactly these messages.
 #[must_use]
-pub fn has_messages(bytes: &[u8], messages: &[pb::Transaction]) -> bool {
+pub(crate) fn has_messages(bytes: &[u8], messages: &[pb::Transaction]) -> bool {
     pb::Entry::decode(bytes).is_ok_and(|entry| entry.transactions == messages)
 }
 
 /// Like [`decode`], but takes the entry's protobuf messages instead of its bytes.
 #[must_use]
-pub fn read_messages(messages: Vec<pb::Transaction>) -> Vec<Result<Transaction, Refusal>> {
+pub(crate) fn read_messages(messages: Vec<pb::Transaction>) -> Vec<Result<Transaction, Refusal>> {
     let read = |transaction: pb::Transaction| {
         if transaction.changes.iter().any(|change| change.change.is_none()) {
             return Err(Refusal::UnknownKind);

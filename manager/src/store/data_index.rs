@@ -90,12 +90,12 @@ impl State {
     }
 
     /// Returns the services that are being removed, and still have tasks.
-    pub fn removed_services(&self) -> impl Iterator<Item = &Service> {
+    pub(crate) fn removed_services(&self) -> impl Iterator<Item = &Service> {
         self.removing.iter().filter_map(|id| self.service(*id)).map(AsRef::as_ref)
     }
 
     /// Returns the nodes that have reported a source, ordered by id.
-    pub fn data_holders(&self, source: &str) -> impl Iterator<Item = (NodeId, DataKind)> + use<'_> {
+    pub(crate) fn data_holders(&self, source: &str) -> impl Iterator<Item = (NodeId, DataKind)> + use<'_> {
         self.data.holders.get(source).into_iter().flatten().map(|(node, kind)| (*node, *kind))
     }
 

@@ -59,7 +59,7 @@ impl State {
 
     /// Returns whether the node satisfies all required (not soft) affinities of a revision.
     #[must_use]
-    pub fn has_right_neighbors(&self, node: NodeId, service: &Service, revision: &Revision) -> bool {
+    pub(crate) fn has_right_neighbors(&self, node: NodeId, service: &Service, revision: &Revision) -> bool {
         let neighbors = self.neighbors(service, &revision.task.placement);
         neighbors.iter().all(|neighbor| neighbor.is_soft || self.satisfies(node, neighbor))
     }
@@ -67,7 +67,7 @@ impl State {
     /// Returns whether a global service should have a task on a node, if the node is available. A task
     /// may stay if other tasks come or go, because affinities apply only when a task is placed.
     #[must_use]
-    pub fn needs_global_task(&self, service: &Service, node: &Node) -> bool {
+    pub(crate) fn needs_global_task(&self, service: &Service, node: &Node) -> bool {
         let placement = &service.current().task.placement;
         let stays = |task: &Task| {
             let has_same_rules =
@@ -121,7 +121,7 @@ impl State {
     /// such as GPUs. If `held` is set, the resources of one task of the `held` revision count as
     /// free.
     #[must_use]
-    pub fn room_for_units(&self, node: &Node, wanted: &Revision, held: Option<&Revision>) -> u64 {
+    pub(crate) fn room_for_units(&self, node: &Node, wanted: &Revision, held: Option<&Revision>) -> u64 {
         let rooms = wanted.task.generic_reservations.iter().map(|need| {
             let used = self.usage(node.id).units.get(&need.kind.to_ascii_lowercase()).copied().unwrap_or(0);
             let mut given = held.into_iter().flat_map(|held| &held.task.generic_reservations);

@@ -79,7 +79,7 @@ impl LeaderState {
 
     /// Returns whether the node must renew its certificate now.
     #[must_use]
-    pub fn must_renew(&self, node: NodeId) -> bool {
+    pub(crate) fn must_renew(&self, node: NodeId) -> bool {
         self.renewals.contains(&node)
     }
 

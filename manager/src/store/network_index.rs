@@ -147,19 +147,19 @@ impl NetworkIndex {
 
     /// Returns whether a task or service is on a network.
     #[must_use]
-    pub fn has_member(&self, network: ObjectId, member: NetworkMember) -> bool {
+    pub(crate) fn has_member(&self, network: ObjectId, member: NetworkMember) -> bool {
         self.networks.get(&network).is_some_and(|entry| entry.members.contains(&member))
     }
 
     /// Returns the members of a network that joined, changed or left after `position`. Returns
     /// `None` if the journal has already dropped some of these changes.
     #[must_use]
-    pub fn members_since(&self, network: ObjectId, position: u64) -> Option<BTreeSet<NetworkMember>> {
+    pub(crate) fn members_since(&self, network: ObjectId, position: u64) -> Option<BTreeSet<NetworkMember>> {
         self.networks.get(&network)?.journal.since(position)
     }
 
     /// Returns the networks on which a node has a live task or an attached container.
-    pub fn networks_on(&self, node: NodeId) -> impl Iterator<Item = ObjectId> {
+    pub(crate) fn networks_on(&self, node: NodeId) -> impl Iterator<Item = ObjectId> {
         self.on_nodes.get(&node).into_iter().flatten().copied()
     }
 
@@ -171,13 +171,13 @@ impl NetworkIndex {
     /// Returns the nodes that joined or left a network after `position`. Returns `None` if the
     /// journal has already dropped some of these changes.
     #[must_use]
-    pub fn nodes_since(&self, network: ObjectId, position: u64) -> Option<BTreeSet<NodeId>> {
+    pub(crate) fn nodes_since(&self, network: ObjectId, position: u64) -> Option<BTreeSet<NodeId>> {
         self.networks.get(&network)?.node_journal.since(position)
     }
 
     /// Returns whether any service has an ingress port.
     #[must_use]
-    pub fn has_ingress(&self) -> bool {
+    pub(crate) fn has_ingress(&self) -> bool {
         !self.ingress.is_empty()
     }
 
@@ -223,7 +223,7 @@ impl NetworkIndex {
     /// Returns the [`SharedSetting`]s that changed after `position`, or `None` if the journal has
     /// already dropped some of these changes.
     #[must_use]
-    pub fn settings_since(&self, position: u64) -> Option<BTreeSet<SharedSetting>> {
+    pub(crate) fn settings_since(&self, position: u64) -> Option<BTreeSet<SharedSetting>> {
         self.shared.since(position)
     }
 

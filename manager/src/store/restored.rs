@@ -53,7 +53,7 @@ impl State {
     }
 
     /// Keeps a restored swarm from writing to its backup targets. A trial stays a trial.
-    pub fn restrict_backup_targets(&mut self, mode: BackupTargetMode) {
+    pub(crate) fn restrict_backup_targets(&mut self, mode: BackupTargetMode) {
         for target in self.backup_targets().cloned().collect::<Vec<_>>() {
             self.set_backup_target(pb::BackupTarget { mode: target.mode().max(mode).into(), ..target });
         }

@@ -223,7 +223,7 @@ impl Store {
     /// # Errors
     /// If the proposal as a whole failed. A refused transaction is not an error: the refusal is
     /// returned as that transaction's result.
-    pub async fn propose_all(
+    pub(crate) async fn propose_all(
         &self,
         mut transactions: Vec<Transaction>,
     ) -> Result<Vec<TransactionResult>, ProposeError> {
@@ -286,7 +286,7 @@ impl Store {
     /// safe if this manager leads a single-manager cluster and has applied all earlier entries. The
     /// `raft` module must reset the flag before another manager can be elected. Otherwise a barrier
     /// could miss writes that the new leader has acknowledged.
-    pub fn set_sole_manager(&self, is_sole: bool) {
+    pub(crate) fn set_sole_manager(&self, is_sole: bool) {
         self.inner.is_sole.store(is_sole, Ordering::Release);
     }
 
@@ -306,7 +306,7 @@ impl Store {
 
     /// Returns the recent changes that users can watch. If you also need the state, lock it first.
     #[must_use]
-    pub fn change_log(&self) -> watch::Receiver<ChangeLog> {
+    pub(crate) fn change_log(&self) -> watch::Receiver<ChangeLog> {
         self.inner.change_log.subscribe()
     }
 
@@ -341,7 +341,7 @@ impl Store {
     }
 
     /// Stores how far a node's clock is ahead of this manager's clock.
-    pub fn set_clock_ahead(&self, node: NodeId, ahead_ms: i64) {
+    pub(crate) fn set_clock_ahead(&self, node: NodeId, ahead_ms: i64) {
         let state = self.read();
         self.inner.leader_state.write().set_clock_ahead(&state, node, ahead_ms);
     }
@@ -352,7 +352,7 @@ impl Store {
     }
 
     /// Stores the credentials that a node reported.
-    pub fn set_credentials(&self, node: NodeId, credentials: NodeCredentials) {
+    pub(crate) fn set_credentials(&self, node: NodeId, credentials: NodeCredentials) {
         let state = self.read();
         if self.inner.leader_state.write().set_credentials(&state, node, credentials) {
             self.inner.credentials.send_replace(());
@@ -361,18 +361,18 @@ impl Store {
 
     /// Returns a receiver that is notified when the credentials of a node change.
     #[must_use]
-    pub fn watch_credentials(&self) -> watch::Receiver<()> {
+    pub(crate) fn watch_credentials(&self) -> watch::Receiver<()> {
         self.inner.credentials.subscribe()
     }
 
     /// Sets which nodes must renew their certificates now. The list replaces the previous one.
-    pub fn request_renewals(&self, nodes: BTreeSet<NodeId>) {
+    pub(crate) fn request_renewals(&self, nodes: BTreeSet<NodeId>) {
         let changed = self.inner.leader_state.write().request_renewals(nodes);
         self.inner.nodes.wake(&changed);
     }
 
     /// Sets the progress of the root certificate rotation.
-    pub fn set_rotation_progress(&self, progress: Option<RotationProgress>) {
+    pub(crate) fn set_rotation_progress(&self, progress: Option<RotationProgress>) {
         self.inner.rotation.send_if_modified(|known| {
             let is_new = *known != progress;
             *known = progress;
@@ -383,7 +383,7 @@ impl Store {
     /// Returns a receiver for the progress of the root certificate rotation. The value is `None` if
     /// no rotation is running, or if this manager is not the leader.
     #[must_use]
-    pub fn watch_rotation_progress(&self) -> watch::Receiver<Option<RotationProgress>> {
+    pub(crate) fn watch_rotation_progress(&self) -> watch::Receiver<Option<RotationProgress>> {
         self.inner.rotation.subscribe()
     }
 
@@ -403,7 +403,7 @@ impl Store {
 
     /// Applies one of several committed entries and adds its changes to `changed`, but wakes no
     /// subscribers. Called by `raft`, which must call [`Store::publish`] after the last entry.
-    pub fn apply_quietly(
+    pub(crate) fn apply_quietly(
         &self,
         index: u64,
         transactions: Vec<Transaction>,

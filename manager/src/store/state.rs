@@ -119,7 +119,7 @@ impl State {
 
     /// Looks up an object by kind and name. Names are case-insensitive.
     #[must_use]
-    pub fn object_by_name(&self, kind: ObjectKind, name: &str) -> Option<&Arc<Object>> {
+    pub(crate) fn object_by_name(&self, kind: ObjectKind, name: &str) -> Option<&Arc<Object>> {
         self.objects.by_name(kind, name)
     }
 
@@ -144,7 +144,7 @@ impl State {
     /// this state. This function searches only the set of unavailable nodes. That set is usually
     /// small, so the search is much faster than looking up the node.
     #[must_use]
-    pub fn is_on_unavailable_node(&self, task: &Task) -> bool {
+    pub(crate) fn is_on_unavailable_node(&self, task: &Task) -> bool {
         task.node.is_some_and(|node| self.unavailable.contains(&node))
     }
 
@@ -156,7 +156,7 @@ impl State {
     /// Returns an upper bound for the number of nodes: it includes removed nodes that still have
     /// tasks. This is faster than an exact count.
     #[must_use]
-    pub fn nodes_max(&self) -> usize {
+    pub(crate) fn nodes_max(&self) -> usize {
         self.nodes.len()
     }
 
@@ -188,7 +188,7 @@ impl State {
 
     /// Returns all nodes, ordered by id, each with the resources that its tasks use. This is faster
     /// than a lookup for each node.
-    pub fn node_capacities(&self) -> impl Iterator<Item = NodeCapacity<'_>> {
+    pub(crate) fn node_capacities(&self) -> impl Iterator<Item = NodeCapacity<'_>> {
         self.nodes.iter().filter_map(|(&id, entry)| {
             let NodeEntry { accepts_tasks, resources, class, ref usage, .. } = *entry;
             Some(NodeCapacity { id, node: entry.node.as_deref()?, accepts_tasks, resources, class, usage })
@@ -207,7 +207,7 @@ impl State {
     }
 
     /// Returns the ids of the global services and global jobs.
-    pub fn global_services(&self) -> impl Iterator<Item = ServiceId> {
+    pub(crate) fn global_services(&self) -> impl Iterator<Item = ServiceId> {
         self.globals.iter().copied()
     }
 
@@ -261,7 +261,7 @@ impl State {
 
     /// Returns the slot index of a replicated job. For any other service, the index is empty.
     #[must_use]
-    pub fn job_index(&self, service: ServiceId) -> Option<&JobIndex> {
+    pub(crate) fn job_index(&self, service: ServiceId) -> Option<&JobIndex> {
         self.services.get(&service).map(|entry| &entry.job)
     }
 
@@ -280,7 +280,7 @@ impl State {
     }
 
     /// Returns the tasks that still use resources of a node but should stop, in no particular order.
-    pub fn stopping_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
+    pub(crate) fn stopping_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
         self.nodes.get(&node).into_iter().flat_map(|entry| &entry.stopping).map(|&handle| self.tasks.get(handle))
     }
 
@@ -305,14 +305,14 @@ impl State {
 
     /// Returns the service that has this ingress port. Ignores services that are being removed.
     #[must_use]
-    pub fn published_by(&self, protocol: Protocol, port: u16) -> Option<ServiceId> {
+    pub(crate) fn published_by(&self, protocol: Protocol, port: u16) -> Option<ServiceId> {
         users_of(&self.ports, protocol, port).next()
     }
 
     /// Returns a service that already uses this port as an ingress port or a host-mode port. The
     /// service in the argument `except` is ignored.
     #[must_use]
-    pub fn port_taken_by(&self, protocol: Protocol, port: u16, except: ServiceId) -> Option<ServiceId> {
+    pub(crate) fn port_taken_by(&self, protocol: Protocol, port: u16, except: ServiceId) -> Option<ServiceId> {
         self.port_conflicts(protocol, port, PublishMode::Ingress).find(|by| *by != except)
     }
 

@@ -32,7 +32,7 @@ impl<'a> VolumeUser<'a> {
 
     /// Returns the names of the volumes that the slot would mount on a node.
     #[must_use]
-    pub fn volumes_on(&self, node: &Node) -> BTreeSet<String> {
+    pub(crate) fn volumes_on(&self, node: &Node) -> BTreeSet<String> {
         let volumes = self.spec.container.mounts.iter().filter(|mount| matches!(mount.kind, MountKind::Volume(_)));
         volumes.filter_map(|mount| self.expand(&mount.source, node)).filter(|name| !name.is_empty()).collect()
     }
@@ -84,7 +84,7 @@ impl State {
     /// Returns the slots that have a task on the node or are bound to it. Also returns the idle
     /// services, such as scheduled jobs, that the node's volumes would attract. A slot can occur twice.
     #[must_use]
-    pub fn volume_users(&self, node: &Node) -> Vec<VolumeUser<'_>> {
+    pub(crate) fn volume_users(&self, node: &Node) -> Vec<VolumeUser<'_>> {
         let tasks = self.tasks_on(node.id).filter(|task| task.holds_resources());
         let mut users: Vec<_> = tasks.filter_map(|task| self.volume_user(task, node)).collect();
         for service in self.services().filter(|it| !it.removing && !it.spec.task.container.mounts.is_empty()) {
@@ -113,7 +113,7 @@ impl State {
 
     /// Returns the tasks on the source that may still use the volumes of a move.
     #[must_use]
-    pub fn tasks_of_move(&self, it: &VolumeMove) -> Vec<&Task> {
+    pub(crate) fn tasks_of_move(&self, it: &VolumeMove) -> Vec<&Task> {
         let Some(source) = self.node(it.source) else { return Vec::new() };
         let uses = |task: &Task| self.volume_user(task, source).is_some_and(|user| user.uses(it));
         self.tasks_on(it.source).filter(|task| task.holds_resources() && uses(task)).collect()
@@ -122,7 +122,7 @@ impl State {
     /// Returns whether a task must wait for the end of a move or a restore. `node` is the node of the task, if it
     /// is known. Other nodes than those of the move have their own volumes of the same name.
     #[must_use]
-    pub fn waits_for_move(&self, task: &Task, node: Option<NodeId>) -> bool {
+    pub(crate) fn waits_for_move(&self, task: &Task, node: Option<NodeId>) -> bool {
         if self.waits_for_restore(task, node) {
             return true;
         }

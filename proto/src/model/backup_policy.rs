@@ -161,6 +161,7 @@ impl BackupPolicy {
 
     /// Returns the time of the first scheduled snapshot after a moment. The default is an hour later.
     #[must_use]
+    #[expect(clippy::missing_panics_doc, reason = "the expression is a constant")]
     pub fn next_after(&self, after: Moment) -> Moment {
         let cron = self.schedule.clone().unwrap_or_else(|| "@every 1h".parse().expect("the expression is valid"));
         let schedule = Schedule { cron, zone: Zone::default(), missed: MissedRuns::RunOnce };

@@ -20,7 +20,7 @@ pub const PAST_ROOTS_MAX: usize = 8;
 pub const BACKDATE: Duration = Duration::from_secs(3600);
 
 /// Default for [`ClusterSpec::daemon_grace`]. It is long enough for the upgrade of a package.
-pub const DAEMON_GRACE_DEFAULT: Duration = Duration::from_secs(60);
+pub(crate) const DAEMON_GRACE_DEFAULT: Duration = Duration::from_secs(60);
 
 /// The cluster object. The managers' state contains exactly one.
 #[derive(Clone, PartialEq)]

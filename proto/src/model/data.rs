@@ -246,6 +246,12 @@ pub fn is_disposable(path: &Path) -> bool {
         || ["/tmp", "/var/tmp", "/var/cache", "/var/lock", "/var/log"].iter().any(|it| path.starts_with(it))
 }
 
+/// Returns whether a machine may replace or empty this directory at each boot. It then has no mark and no claim.
+#[must_use]
+pub fn is_temporary(path: &Path) -> bool {
+    ["/tmp", "/var/tmp"].map(Path::new).contains(&path)
+}
+
 /// Returns whether a source is a host path and not a volume.
 #[must_use]
 pub fn is_path(source: &str) -> bool {
@@ -255,6 +261,7 @@ pub fn is_path(source: &str) -> bool {
 /// The source of the anonymous volumes that a service has at a `VOLUME` of its image. Its text is `:SERVICE-ID:PATH`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ImageVolumeSource<'a> {
+    /// The service whose tasks have the volumes.
     pub service: ServiceId,
     /// The path in the container.
     pub path: &'a str,

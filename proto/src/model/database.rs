@@ -16,7 +16,7 @@ const UNLOCKED_IMAGES: &str =
     "redis redis-stack redis-stack-server valkey valkey-bundle keydb dragonfly nats zookeeper";
 
 /// The places of the databases that notice a second server on their machine.
-const LOCKED_DIRECTORIES: &str = "/var/lib/mysql /bitnami/mysql /bitnami/mariadb /data/db /bitnami/mongodb \
+const LOCKED_DIRECTORIES: &str = "/var/lib/mysql /bitnami/mysql /bitnami/mariadb /bitnami/mongodb \
     /var/lib/clickhouse /var/lib/influxdb2 /var/lib/kafka /var/opt/mssql /cockroach/cockroach-data /meili_data \
     /usr/share/elasticsearch/data /usr/share/opensearch/data";
 
@@ -38,6 +38,8 @@ impl ContainerSpec {
     /// Returns whether a path holds the files of a known database.
     #[must_use]
     pub fn has_database_at(&self, target: &str) -> bool {
-        is_in(LOCKED_DIRECTORIES, target) || self.has_unlocked_database_at(target)
+        // Applications also keep their SQLite files at this path.
+        let is_mongodb = is_in("/data/db", target) && image_repository(&self.image).contains("mongo");
+        is_mongodb || is_in(LOCKED_DIRECTORIES, target) || self.has_unlocked_database_at(target)
     }
 }

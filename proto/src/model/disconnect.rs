@@ -73,7 +73,7 @@ pub const WATCHDOG_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum time from the kill signal until the task has ended. The value leaves room for timers
 /// that fire late, for a busy machine, and for the time that the kernel needs to end the processes.
-pub const KILL_TIME: Duration = Duration::from_secs(5);
+pub(crate) const KILL_TIME: Duration = Duration::from_secs(5);
 
 /// Maximum clock drift, in percent, that [`OnDisconnect::fence`] tolerates. If a clock drifts more,
 /// a task on a disconnected node and its replacement could run at the same time.

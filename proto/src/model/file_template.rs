@@ -14,7 +14,7 @@ use super::template::{Placeholder, TaskValues, action_end, placeholder, quoted};
 
 /// Maximum size of an expanded template in bytes. The limit exists because the file is sent to the
 /// node in one message.
-pub const EXPANDED_BYTES_MAX: usize = 2 << 20;
+pub(crate) const EXPANDED_BYTES_MAX: usize = 2 << 20;
 
 /// Maximum number of characters of a template action (`{{…}}`) that appear in an error message. The
 /// limit exists because a template can contain secrets.

@@ -9,7 +9,7 @@ use super::service::Service;
 use super::spec::{Mode, ServiceSpec};
 
 /// Default number of runs that a job keeps.
-pub const JOB_HISTORY_DEFAULT: u32 = 5;
+pub(crate) const JOB_HISTORY_DEFAULT: u32 = 5;
 
 /// Maximum number of runs in a job's history. The limit is needed because each change to a run
 /// writes the whole history to the Raft log.
@@ -17,7 +17,7 @@ pub const JOB_HISTORY_MAX: u32 = 100;
 
 /// Maximum number of concurrent runs of one job. Further runs are refused or skipped. The limit
 /// keeps hanging runs from filling up the cluster.
-pub const ACTIVE_RUNS_MAX: usize = 10;
+pub(crate) const ACTIVE_RUNS_MAX: usize = 10;
 
 /// The settings that only jobs have.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -12,10 +12,10 @@ use zeroize::{Zeroize, Zeroizing};
 use super::cluster::ClusterEpoch;
 
 /// Prefix of every unlock key. The number is the version of the format.
-pub const UNLOCK_PREFIX: &str = "SWMKEY-1-";
+pub(crate) const UNLOCK_PREFIX: &str = "SWMKEY-1-";
 
 /// Length of an unlock key in bytes.
-pub const UNLOCK_KEY_LEN: usize = 32;
+pub(crate) const UNLOCK_KEY_LEN: usize = 32;
 
 /// Maximum number of previous unlock keys that the swarm stores. A manager that was offline during
 /// a key rotation can only be unlocked with its old key. If neither the swarm nor the operator

@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// Maximum length of a name. This is the maximum length of a DNS label (RFC 1035, section 2.3.4).
-pub const NAME_LEN_MAX: usize = 63;
+pub(crate) const NAME_LEN_MAX: usize = 63;
 
 /// A valid service name. Two names that differ only in case are the same name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

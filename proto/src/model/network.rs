@@ -15,9 +15,9 @@ pub const INGRESS_NAME: &str = "ingress";
 /// VXLAN network identifier of the ingress traffic in a swarm that a release has created.
 pub const INGRESS_VNI: u32 = 4096;
 /// Option that encrypts the traffic between nodes.
-pub const OPTION_ENCRYPTED: &str = "encrypted";
+pub(crate) const OPTION_ENCRYPTED: &str = "encrypted";
 /// Option that sets the MTU of the containers' interfaces.
-pub const OPTION_MTU: &str = "com.docker.network.driver.mtu";
+pub(crate) const OPTION_MTU: &str = "com.docker.network.driver.mtu";
 /// Maximum number of reserved addresses in a subnet. A network with more reserved addresses is
 /// refused.
 const RESERVED_MAX: usize = 256;
@@ -123,7 +123,7 @@ impl NetworkContent {
 
 /// Returns whether containers can use the addresses of this range.
 #[must_use]
-pub fn is_usable_range(net: IpNet) -> bool {
+pub(crate) fn is_usable_range(net: IpNet) -> bool {
     !SPECIAL_RANGES.iter().filter_map(|range| range.parse().ok()).any(|range| overlap(range, net))
 }
 

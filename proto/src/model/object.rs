@@ -27,11 +27,11 @@ pub const SECRET_BYTES_MAX: usize = 500 << 10;
 
 /// Maximum size of all labels of an object in bytes. The limit exists because the reply to a list
 /// request contains the labels of all objects.
-pub const OBJECT_LABELS_BYTES_MAX: usize = 32 << 10;
+pub(crate) const OBJECT_LABELS_BYTES_MAX: usize = 32 << 10;
 
 /// Name of the only supported template driver, as in Docker. It replaces the placeholders in a
 /// config or secret.
-pub const TEMPLATE_DRIVER: &str = "golang";
+pub(crate) const TEMPLATE_DRIVER: &str = "golang";
 
 /// The kind of a named object. Names are unique within each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -16,7 +16,7 @@ pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(600);
 
 /// Default upper limit for the restart delay. It bounds the recovery time: a program that crashes
 /// while its database is down restarts at most one minute after the database recovers.
-pub const RESTART_MAX_DELAY_DEFAULT: Duration = Duration::from_secs(60);
+pub(crate) const RESTART_MAX_DELAY_DEFAULT: Duration = Duration::from_secs(60);
 
 /// The restart backoff of a slot is reset after a task has run for this long.
 pub const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(60);

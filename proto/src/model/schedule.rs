@@ -273,7 +273,7 @@ impl Zone {
     ///
     /// # Errors
     /// If the file has no rule that is correct for the year after `now`.
-    pub fn from_database_file(name: &str, file: &[u8], now: Timestamp) -> Result<Self, ScheduleError> {
+    pub(crate) fn from_database_file(name: &str, file: &[u8], now: Timestamp) -> Result<Self, ScheduleError> {
         let refuse = |rule| ScheduleError::new("a time zone", name, rule);
         let exact = TimeZone::tzif(name, file).map_err(|_| refuse("its file in the time zone database is damaged"))?;
         let rule = file.rsplit(|byte| *byte == b'\n').nth(1).and_then(|line| str::from_utf8(line).ok());

@@ -215,7 +215,7 @@ pub struct RestartPolicy {
 }
 
 /// Docker's default restart delay.
-pub const RESTART_DELAY_DEFAULT: Duration = Duration::from_secs(5);
+pub(crate) const RESTART_DELAY_DEFAULT: Duration = Duration::from_secs(5);
 
 impl Default for RestartPolicy {
     fn default() -> Self {

@@ -8,7 +8,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use super::id::ClusterId;
 
 /// Maximum number of address pools. A cluster with more pools is refused.
-pub const POOLS_MAX: usize = 16;
+pub(crate) const POOLS_MAX: usize = 16;
 /// The UDP port that RFC 7348 assigns to VXLAN.
 pub const DATA_PATH_PORT_DEFAULT: u16 = 4789;
 /// Default prefix length of the subnets from a pool, as in Docker.

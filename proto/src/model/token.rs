@@ -14,7 +14,7 @@ use super::id::{self, ID_TEXT_LEN};
 pub const TOKEN_PREFIX: &str = "SWMTKN-1";
 
 /// Length of a digest in its text form. 256 bits need 50 digits in base 36.
-pub const DIGEST_TEXT_LEN: usize = 50;
+pub(crate) const DIGEST_TEXT_LEN: usize = 50;
 
 const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 

@@ -6,7 +6,7 @@ use super::Verdict;
 use crate::pb::{self, CertificateState, ReleaseWait, RouteState};
 
 /// After this time, a pending route is a failure, and a pending certificate is a warning.
-pub const PENDING_TIME_MAX: Duration = Duration::from_secs(20);
+pub(crate) const PENDING_TIME_MAX: Duration = Duration::from_secs(20);
 
 impl pb::RouteProgress {
     /// Judges the routes of a service whose tasks have matched its spec for the time `waited`.

@@ -7,7 +7,7 @@ use super::{Setting, Version};
 
 /// Returns the name of the file with the number of out-of-memory kills.
 #[must_use]
-pub fn oom_events_file(version: Version) -> &'static str {
+pub(crate) fn oom_events_file(version: Version) -> &'static str {
     match version {
         Version::V1 => "memory.oom_control",
         Version::V2 => "memory.events",
@@ -17,7 +17,7 @@ pub fn oom_events_file(version: Version) -> &'static str {
 /// Returns how many processes the out-of-memory killer has killed. `events` is the content of
 /// [`oom_events_file`]. Returns 0 if the kernel has no such counter.
 #[must_use]
-pub fn oom_kills(events: &str) -> u64 {
+pub(crate) fn oom_kills(events: &str) -> u64 {
     let counter = events.lines().find_map(|line| line.strip_prefix("oom_kill "));
     counter.and_then(|n| n.trim().parse().ok()).unwrap_or(0)
 }
@@ -44,7 +44,7 @@ pub fn freeze(version: Version, frozen: bool) -> Setting {
 
 /// Returns the name of the file that shows whether a group is suspended or will be suspended.
 #[must_use]
-pub fn freeze_request_file(version: Version) -> &'static str {
+pub(crate) fn freeze_request_file(version: Version) -> &'static str {
     match version {
         Version::V1 => "freezer.state",
         Version::V2 => "cgroup.freeze",
@@ -60,7 +60,7 @@ pub fn is_freeze_requested(text: &str) -> bool {
 
 /// Returns the name of the file that shows whether all processes of a group are suspended.
 #[must_use]
-pub fn frozen_file(version: Version) -> &'static str {
+pub(crate) fn frozen_file(version: Version) -> &'static str {
     match version {
         Version::V1 => "freezer.state",
         Version::V2 => "cgroup.events",
@@ -70,7 +70,7 @@ pub fn frozen_file(version: Version) -> &'static str {
 /// Returns whether all processes of a group are suspended. `text` is the content of
 /// [`frozen_file`].
 #[must_use]
-pub fn is_frozen(text: &str) -> bool {
+pub(crate) fn is_frozen(text: &str) -> bool {
     text.lines().any(|line| line == "FROZEN" || line == "frozen 1")
 }
 
@@ -78,13 +78,13 @@ pub fn is_frozen(text: &str) -> bool {
 /// it, a new group would have an empty cpuset, and no process could join it. The parent's own
 /// cpuset is copied from the root group first (see [`CPUSET_FILES`]).
 #[must_use]
-pub fn cpuset_inheritance() -> Vec<Setting> {
+pub(crate) fn cpuset_inheritance() -> Vec<Setting> {
     vec![Setting::required("cgroup.clone_children", 1)]
 }
 
 /// The files that contain the CPUs and memory nodes of a v1 group. Their content is copied from the
 /// root group to the parent group.
-pub const CPUSET_FILES: [&str; 2] = ["cpuset.cpus", "cpuset.mems"];
+pub(crate) const CPUSET_FILES: [&str; 2] = ["cpuset.cpus", "cpuset.mems"];
 
 #[cfg(test)]
 mod tests {

@@ -26,7 +26,7 @@ pub enum DeviceAccess {
 /// Parses the permissions in a device rule, for example `rw`. An empty string means all
 /// permissions.
 #[must_use]
-pub fn parse_access(text: &str) -> Option<u32> {
+pub(crate) fn parse_access(text: &str) -> Option<u32> {
     if text.is_empty() {
         return Some(ALL);
     }
@@ -75,7 +75,7 @@ pub fn all_rules(more: &[DeviceRule]) -> Vec<DeviceRule> {
 
 /// Places a container's v1 `devices` group under the parent group that allows all devices. Only the
 /// path in `groups` changes. Does nothing if the machine uses cgroup v2 for device rules.
-pub fn use_own_rules(groups: &mut [ControlGroup]) {
+pub(crate) fn use_own_rules(groups: &mut [ControlGroup]) {
     for group in groups.iter_mut().filter(|group| has_rule_file(group)) {
         if let Some((parent, id)) = group.dir.parent().zip(group.dir.file_name()) {
             group.dir = own_rules_dir(parent.to_owned()).join(id);
@@ -86,7 +86,7 @@ pub fn use_own_rules(groups: &mut [ControlGroup]) {
 /// Adds the device rules to the settings of the v1 `devices` group. The rules for the standard
 /// devices are marked as optional, so a failure to write them is ignored. The reason is that the
 /// kernel may refuse these rules if the daemon itself runs in a container.
-pub fn add_settings(groups: &mut [ControlGroup], access: &DeviceAccess) {
+pub(crate) fn add_settings(groups: &mut [ControlGroup], access: &DeviceAccess) {
     let DeviceAccess::Rules(rules) = access else { return };
     for group in groups.iter_mut().filter(|group| has_rule_file(group)) {
         group.settings.push(Setting::required("devices.deny", "a"));
@@ -100,7 +100,7 @@ pub fn add_settings(groups: &mut [ControlGroup], access: &DeviceAccess) {
 /// `parents`. This group allows all devices. Returns `None` if the machine uses cgroup v2 for
 /// device rules.
 #[must_use]
-pub fn own_rules_parent(parents: &[ControlGroup]) -> Option<(usize, ControlGroup)> {
+pub(crate) fn own_rules_parent(parents: &[ControlGroup]) -> Option<(usize, ControlGroup)> {
     let (position, parent) = parents.iter().enumerate().find(|(_, group)| has_rule_file(group))?;
     let settings = parent.settings.iter().filter(|setting| !setting.file.starts_with("devices."));
     let (dir, settings) = (own_rules_dir(parent.dir.clone()), settings.cloned().collect());

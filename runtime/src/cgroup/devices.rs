@@ -7,9 +7,9 @@ use super::Setting;
 /// Bit for the permission to create a device node.
 pub const CREATE: u32 = 1;
 /// Bit for the permission to open a device for reading.
-pub const READ: u32 = 2;
+pub(crate) const READ: u32 = 2;
 /// Bit for the permission to open a device for writing.
-pub const WRITE: u32 = 4;
+pub(crate) const WRITE: u32 = 4;
 
 /// Bits for all kinds of access.
 pub const ALL: u32 = CREATE | READ | WRITE;
@@ -67,18 +67,18 @@ impl DeviceRule {
 /// refuses a rule if an ancestor group denies the device. That error is safe to ignore: containers
 /// then simply cannot use the device.
 #[must_use]
-pub fn parent_rules() -> Vec<Setting> {
+pub(crate) fn parent_rules() -> Vec<Setting> {
     let deny = Setting::required("devices.deny", "a");
     std::iter::once(deny).chain(ALLOWED.iter().map(|rule| Setting::optional("devices.allow", rule.text()))).collect()
 }
 
 /// The file that lists the device rules of a v1 group.
-pub const LIST_FILE: &str = "devices.list";
+pub(crate) const LIST_FILE: &str = "devices.list";
 
 /// Returns whether a v1 group is limited to the rules in [`ALLOWED`]. `list` is the content of its
 /// [`LIST_FILE`].
 #[must_use]
-pub fn is_restricted(list: &str) -> bool {
+pub(crate) fn is_restricted(list: &str) -> bool {
     list.lines().all(|line| ALLOWED.iter().any(|rule| rule.text() == line))
 }
 

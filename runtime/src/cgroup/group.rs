@@ -42,7 +42,7 @@ impl Setting {
 
     /// Creates a setting that is ignored if the kernel does not support it.
     #[must_use]
-    pub fn if_supported(file: &str, value: impl ToString) -> Self {
+    pub(crate) fn if_supported(file: &str, value: impl ToString) -> Self {
         Self::new(file, value, SettingNeed::IfSupported)
     }
 
@@ -118,7 +118,7 @@ pub fn device_control(groups: &[ControlGroup]) -> Option<DeviceControl<'_>> {
 /// container's group, and `memberships` is the text of `/proc/PID/cgroup`. Returns `None` if the
 /// process is outside the container's group and its subgroups.
 #[must_use]
-pub fn nested_dir(group: &ControlGroup, memberships: &str) -> Option<PathBuf> {
+pub(crate) fn nested_dir(group: &ControlGroup, memberships: &str) -> Option<PathBuf> {
     let path = Path::new(memberships.lines().find_map(|line| line.strip_prefix("0::/"))?);
     // `path` is relative to the hierarchy's mount point, which is not known here. The mount point
     // must be an ancestor of `group.dir`, so try each ancestor.

@@ -25,7 +25,7 @@ pub struct HiddenHierarchy {
 /// The argument `found` lists the hierarchies that are already mounted. `memberships` is the text
 /// of `/proc/self/cgroup`, which lists every hierarchy in use, even if it is not mounted here.
 #[must_use]
-pub fn hidden_hierarchies(found: &[Hierarchy], memberships: &str) -> Vec<HiddenHierarchy> {
+pub(crate) fn hidden_hierarchies(found: &[Hierarchy], memberships: &str) -> Vec<HiddenHierarchy> {
     let old: Vec<&str> = memberships.lines().filter_map(controllers).filter(|names| !names.is_empty()).collect();
     let is_old = |name: &str| old.iter().any(|names| names.split(',').any(|n| n == name));
     let unified = memberships.lines().any(|line| line.starts_with("0::"));

@@ -10,7 +10,7 @@ use crate::container::{BlockUsage, ResourceUsage};
 const TICK_NS: u64 = 10_000_000;
 
 /// Adds the statistics of one group to `usage`. `read` returns the content of a file of the group.
-pub fn add_group(usage: &mut ResourceUsage, group: &ControlGroup, read: ReadFile<'_>) {
+pub(crate) fn add_group(usage: &mut ResourceUsage, group: &ControlGroup, read: ReadFile<'_>) {
     let number = |file| read(file).trim().parse().ok();
     match group.version {
         Version::V1 => add_old(usage, group, read),

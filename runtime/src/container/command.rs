@@ -45,7 +45,7 @@ pub fn environment(spec: &ContainerSpec, image: &ImageConfig, hostname: &str) ->
 /// Merges a list of variables, where later entries override earlier ones. `NAME=value` sets a
 /// variable, and a name without `=` removes the variable.
 #[must_use]
-pub fn merge_variables<'a>(entries: impl Iterator<Item = &'a String>) -> Vec<String> {
+pub(crate) fn merge_variables<'a>(entries: impl Iterator<Item = &'a String>) -> Vec<String> {
     // The variables by name, each with its position in the result. A variable that is set again
     // keeps its position.
     let mut env: BTreeMap<&str, (usize, &String)> = BTreeMap::new();

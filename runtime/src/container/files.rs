@@ -17,21 +17,21 @@ pub fn hosts(hostname: &str, addresses: &[IpAddr], spec: &ContainerSpec) -> Stri
 }
 
 /// Returns the lines of `/etc/hosts` that map the container's own name to `addresses`.
-pub fn own_lines(hostname: &str, addresses: impl Iterator<Item = IpAddr>, spec: &ContainerSpec) -> String {
+pub(crate) fn own_lines(hostname: &str, addresses: impl Iterator<Item = IpAddr>, spec: &ContainerSpec) -> String {
     let names = own_names(hostname, &spec.domainname);
     addresses.map(|address| format!("{address}\t{names}\n")).collect()
 }
 
 /// Returns the endpoint addresses to list in `/etc/hosts`. Skips addresses that other containers
 /// cannot reach: all addresses on the gateway network, and IPv6 addresses on the default network.
-pub fn named_addresses(endpoint: &Endpoint) -> impl Iterator<Item = IpAddr> {
+pub(crate) fn named_addresses(endpoint: &Endpoint) -> impl Iterator<Item = IpAddr> {
     let (network, has_names) = (endpoint.network(), endpoint.network().has_names());
     endpoint.addresses().filter(move |address| has_names || (network.id != GATEWAY_NETWORK && address.is_ipv4()))
 }
 
 /// Removes the lines with the addresses of `endpoint` from the content of an `/etc/hosts` file.
 #[must_use]
-pub fn without_addresses(text: &str, endpoint: &Endpoint) -> String {
+pub(crate) fn without_addresses(text: &str, endpoint: &Endpoint) -> String {
     let is_kept = |line: &&str| {
         let first = line.split_whitespace().next().and_then(|word| word.parse().ok());
         endpoint.addresses().all(|address| Some(address) != first)
@@ -44,7 +44,7 @@ pub fn without_addresses(text: &str, endpoint: &Endpoint) -> String {
 /// `ndots:0`. With this option, programs first look up a short name as it is, and only then try the
 /// search domains. *Source:* Docker.
 #[must_use]
-pub fn resolv_conf_with_names(spec: &ContainerSpec, machine: &str) -> String {
+pub(crate) fn resolv_conf_with_names(spec: &ContainerSpec, machine: &str) -> String {
     let spec = ContainerSpec {
         dns: vec![DNS_ADDRESS.to_string()],
         dns_search: spec.dns_search.clone(),
@@ -60,7 +60,7 @@ pub fn resolv_conf_with_names(spec: &ContainerSpec, machine: &str) -> String {
 /// the daemon is down. If the spec lists servers, only those are used, as in Docker. See
 /// [`resolv_conf`] for the `machine` parameter.
 #[must_use]
-pub fn resolv_conf_with_fallback(spec: &ContainerSpec, machine: [&str; 2]) -> String {
+pub(crate) fn resolv_conf_with_fallback(spec: &ContainerSpec, machine: [&str; 2]) -> String {
     let text = resolv_conf(spec, machine);
     if spec.dns.is_empty() { format!("nameserver {DNS_ADDRESS}\n{text}") } else { text }
 }
@@ -69,7 +69,7 @@ pub fn resolv_conf_with_fallback(spec: &ContainerSpec, machine: [&str; 2]) -> St
 /// the host's `/etc/resolv.conf`, and `upstream` is the server list of systemd-resolved. The
 /// callback `is_listening` checks whether a server runs on a loopback address.
 #[must_use]
-pub fn has_name_server([own, upstream]: [&str; 2], is_listening: impl Fn(IpAddr) -> bool) -> bool {
+pub(crate) fn has_name_server([own, upstream]: [&str; 2], is_listening: impl Fn(IpAddr) -> bool) -> bool {
     const SYSTEMD_RESOLVED: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
     let works = |server: IpAddr| match server {
         SYSTEMD_RESOLVED if !upstream.is_empty() => name_servers(upstream).next().is_some(),
@@ -83,7 +83,7 @@ pub fn has_name_server([own, upstream]: [&str; 2], is_listening: impl Fn(IpAddr)
 /// Returns the text of `/etc/hosts` for a container that shares the network of the machine or of
 /// another container. `text` is the `/etc/hosts` of that machine or container.
 #[must_use]
-pub fn inherited_hosts(text: &str, spec: &ContainerSpec) -> String {
+pub(crate) fn inherited_hosts(text: &str, spec: &ContainerSpec) -> String {
     let mut text = text.to_owned();
     if !text.is_empty() && !text.ends_with('\n') {
         text.push('\n');
@@ -123,7 +123,7 @@ pub fn resolv_conf(spec: &ContainerSpec, machine: [&str; 2]) -> String {
 /// of another container. `text` is the `/etc/resolv.conf` of that machine or container. All its
 /// servers are reachable, because the network is the same.
 #[must_use]
-pub fn inherited_resolv_conf(spec: &ContainerSpec, text: &str) -> String {
+pub(crate) fn inherited_resolv_conf(spec: &ContainerSpec, text: &str) -> String {
     with_settings(spec, text, name_servers(text))
 }
 

@@ -67,7 +67,7 @@ pub struct RunningExec {
     /// Streams of the program.
     pub streams: ProgramStreams,
     /// The terminal, if the program has one. Its size can be set with
-    /// [`crate::container::set_terminal_size`].
+    /// [`crate::set_terminal_size`].
     pub terminal: Option<OwnedFd>,
     /// The exit code of the program, or `None` while the program runs. If a signal ended the
     /// program, the code is 128 plus the number of that signal.

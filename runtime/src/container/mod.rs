@@ -50,9 +50,3 @@ pub use spec::{
     BlockLimit, BlockLimitKind, Confinement, ContainerExit, ContainerInfo, ContainerSpec, ContainerStatus, Resources,
     RuntimeConfig, STOP_GRACE_MAX, SelinuxLabels, default_hostname,
 };
-
-// Paths of earlier releases. The code of this crate does not use them.
-pub use crate::lifecycle::{self as run, Runtime, RuntimeError, Throttle, error, read_logs};
-pub use crate::security::sys::raise_open_files;
-pub use crate::shim::sys::set_terminal_size;
-pub use crate::shim::sysctl;

@@ -84,7 +84,7 @@ pub fn decode(bytes: &[u8]) -> Decoded {
 /// Returns the position of the last record in `bytes`. Returns `None` if `bytes` does not end with
 /// a complete record.
 #[must_use]
-pub fn last_record(bytes: &[u8]) -> Option<usize> {
+pub(crate) fn last_record(bytes: &[u8]) -> Option<usize> {
     let trailer = bytes.len().checked_sub(TRAILER)?;
     let length = u32::from_le_bytes(bytes[trailer..].try_into().ok()?) as usize;
     let start = trailer.checked_sub(length.checked_add(HEADER)?)?;
@@ -154,11 +154,11 @@ pub struct FileLimits {
 }
 
 /// Default size of a log file in bytes. Every editor can open a file of 10 MiB.
-pub const FILE_MAX: u64 = 10 * 1024 * 1024;
+pub(crate) const FILE_MAX: u64 = 10 * 1024 * 1024;
 
 /// Default number of log files for one container. With this limit, the logs of 1,000 containers
 /// need at most 30 GB.
-pub const FILES_MAX: u64 = 3;
+pub(crate) const FILES_MAX: u64 = 3;
 
 impl Default for FileLimits {
     fn default() -> Self {
@@ -170,7 +170,7 @@ impl FileLimits {
     /// Returns whether the new bytes (`adding`) would make a log file exceed its size limit. An
     /// empty file accepts any number of bytes.
     #[must_use]
-    pub fn is_file_full(&self, size: u64, adding: u64) -> bool {
+    pub(crate) fn is_file_full(&self, size: u64, adding: u64) -> bool {
         size > 0 && size.saturating_add(adding) > self.file_bytes
     }
 

@@ -102,7 +102,7 @@ impl LogForwarder {
     /// Returns the socket that must become writable before the rest of the queue can be sent.
     /// Returns `None` if the queue is empty.
     #[must_use]
-    pub fn waiting_for(&self) -> Option<PollFd<'_>> {
+    pub(crate) fn waiting_for(&self) -> Option<PollFd<'_>> {
         self.socket.as_ref().filter(|_| !self.queue.is_empty()).map(|socket| PollFd::new(socket, PollFlags::OUT))
     }
 
@@ -227,7 +227,7 @@ fn queued_size(line: &LogLine) -> u64 {
 ///
 /// # Errors
 /// If no address of the receiver works.
-pub fn check_receiver(config: &ReceiverConfig) -> Result<(), LogOptionError> {
+pub(crate) fn check_receiver(config: &ReceiverConfig) -> Result<(), LogOptionError> {
     let wait = |to: &SocketAddr| TcpStream::connect_timeout(to, CONNECT_TIMEOUT).map(OwnedFd::from);
     let (receiver, connected) = match config {
         ReceiverConfig::Journald { .. } => (format!("the journal at {JOURNAL_SOCKET}"), connect(config, 0)),

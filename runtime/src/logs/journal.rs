@@ -12,7 +12,7 @@ const NAME_MAX: usize = 64;
 /// characters before the first letter. Lowercase letters become uppercase, and characters other
 /// than letters and digits become underscores. Returns `None` if `text` contains no letter.
 #[must_use]
-pub fn field_name(text: &str) -> Option<String> {
+pub(crate) fn field_name(text: &str) -> Option<String> {
     let valid = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
     let name: String = text.trim_start_matches(|c: char| !c.is_ascii_alphabetic()).chars().map(valid).collect();
     (!name.is_empty()).then(|| name.chars().take(NAME_MAX).collect())

@@ -40,7 +40,7 @@ impl TagValues<'_> {
     ///
     /// # Errors
     /// The same as for [`Self::expand`].
-    pub fn expand_with_labels(
+    pub(crate) fn expand_with_labels(
         &self,
         template: &str,
         labels: &BTreeMap<String, String>,

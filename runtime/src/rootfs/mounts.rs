@@ -29,7 +29,7 @@ pub struct OverlayDirs {
 /// Returns whether overlayfs supports `lowerdir+`, which adds a single layer. Kernels support this
 /// since version 6.5. `release` is a kernel release such as `6.1.0-56-amd64`.
 #[must_use]
-pub fn supports_lowerdir_append(release: &str) -> bool {
+pub(crate) fn supports_lowerdir_append(release: &str) -> bool {
     skep_common::kernel::version(release) >= (6, 5)
 }
 
@@ -187,7 +187,7 @@ pub(crate) fn generated_path(dir: &Path, at: &str) -> PathBuf {
 }
 
 /// Directories of the root filesystem that are mount points or contain mount points.
-pub const MOUNT_POINTS: [&str; 4] = ["/dev", "/etc", "/proc", "/sys"];
+pub(crate) const MOUNT_POINTS: [&str; 4] = ["/dev", "/etc", "/proc", "/sys"];
 
 const UNRESTRICTED: MountRestrictions = MountRestrictions { no_exec: false, no_dev: false, read_only: false };
 const NO_EXEC_NO_DEV: MountRestrictions = MountRestrictions { no_exec: true, no_dev: true, read_only: false };

@@ -50,7 +50,7 @@ const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o755);
 ///
 /// # Errors
 /// If a system call fails.
-pub fn make_private() -> io::Result<()> {
+pub(crate) fn make_private() -> io::Result<()> {
     Ok(mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)?)
 }
 
@@ -70,7 +70,7 @@ pub struct DetachedMounts {
 ///
 /// # Errors
 /// If a system call fails.
-pub fn open_cgroups(groups: &[ControlGroup], is_writable: bool) -> io::Result<Vec<OwnedFd>> {
+pub(crate) fn open_cgroups(groups: &[ControlGroup], is_writable: bool) -> io::Result<Vec<OwnedFd>> {
     let open = |group: &ControlGroup| {
         let tree = open_tree(CWD, &group.dir, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
         attributes::restrict_to_data(tree.as_fd(), is_writable).map(|()| tree)
@@ -83,7 +83,7 @@ pub fn open_cgroups(groups: &[ControlGroup], is_writable: bool) -> io::Result<Ve
 ///
 /// # Errors
 /// If a system call fails.
-pub fn enter_root(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
+pub(crate) fn enter_root(overlay: &OverlayDirs, label: Option<&str>) -> io::Result<()> {
     let mounted = overlay::mount_overlay(overlay, label, copy_up::options_for(&overlay.upper));
     mounted.map_err(|error| crate::kernel::explain(error, &[libc::ENODEV]))?;
     switch_root(&overlay.target)
@@ -129,7 +129,7 @@ pub fn run_step(step: &RootStep, detached: &DetachedMounts) -> io::Result<()> {
 ///
 /// # Errors
 /// If a system call fails.
-pub fn make_root_readonly() -> io::Result<()> {
+pub(crate) fn make_root_readonly() -> io::Result<()> {
     Ok(mount_remount("/", MountFlags::BIND | MountFlags::RDONLY, "")?)
 }
 
@@ -226,7 +226,7 @@ fn mask(at: &str, null: &str) -> io::Result<()> {
 ///
 /// # Errors
 /// If a system call fails, for example because the path is a file.
-pub fn enter_workdir(path: &str, may_create: bool) -> io::Result<()> {
+pub(crate) fn enter_workdir(path: &str, may_create: bool) -> io::Result<()> {
     let path = Path::new(path);
     fchdir(if may_create { paths::open_directory(path)? } else { paths::open_existing_directory(path)? })?;
     // If the directory is outside the root, the kernel returns a path without a leading `/`.
@@ -244,7 +244,7 @@ pub fn enter_workdir(path: &str, may_create: bool) -> io::Result<()> {
 ///
 /// # Errors
 /// If a system call fails, for example because the path is a file.
-pub fn make_volume(path: &str, read_only_root: bool) -> io::Result<()> {
+pub(crate) fn make_volume(path: &str, read_only_root: bool) -> io::Result<()> {
     let dir = paths::open_directory(Path::new(path))?;
     let (root, found) = (rustix::fs::stat("/")?, rustix::fs::fstat(&dir)?);
     if !read_only_root || found.st_dev != root.st_dev || found.st_ino == root.st_ino {
@@ -297,7 +297,7 @@ fn open_regular_file(path: &str) -> Option<fs::File> {
 ///
 /// # Errors
 /// If a system call fails.
-pub fn open_null() -> io::Result<OwnedFd> {
+pub(crate) fn open_null() -> io::Result<OwnedFd> {
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
     let null = openat2(CWD, "/dev/null", flags, Mode::empty(), resolve);

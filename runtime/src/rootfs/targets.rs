@@ -105,7 +105,7 @@ pub fn refusal(target: &str, real: &str, is_proc: bool) -> Option<String> {
 /// user's mount. The user's mount hides the earlier protection, so the caller must run these steps
 /// again after attaching the mount.
 #[must_use]
-pub fn protection_steps(real: &str) -> Vec<super::RootStep> {
+pub(crate) fn protection_steps(real: &str) -> Vec<super::RootStep> {
     mounts::protection().into_iter().filter(|(at, _)| Path::new(at).starts_with(real)).map(|(_, step)| step).collect()
 }
 

@@ -8,11 +8,11 @@ pub const DEFAULT_PROFILE: &str = "skep-default";
 /// unconfined because it never calls `execve`, and AppArmor applies a profile only at `execve`. The
 /// extra rule is safe, because the container has its own pid namespace and cannot see the machine's
 /// processes.
-pub const INIT_PROFILE: &str = "skep-default-init";
+pub(crate) const INIT_PROFILE: &str = "skep-default-init";
 
 /// Returns the default profiles in the language of `apparmor_parser`. *Source:* apparmor.d(5).
 #[must_use]
-pub fn default_profiles() -> String {
+pub(crate) fn default_profiles() -> String {
     let variants = [(DEFAULT_PROFILE, ""), (INIT_PROFILE, "signal (send) peer=unconfined,")];
     let text = |(name, rules)| include_str!("default.apparmor").replace("NAME", name).replace("EXTRA_RULES", rules);
     variants.map(text).concat()
@@ -21,7 +21,7 @@ pub fn default_profiles() -> String {
 /// Returns whether the kernel's list of profiles contains the default profiles. Each line of the
 /// list has the form `NAME (MODE)`.
 #[must_use]
-pub fn has_default_profiles(list: &str) -> bool {
+pub(crate) fn has_default_profiles(list: &str) -> bool {
     let has = |name: &&str| list.lines().any(|line| line.split(" (").next() == Some(*name));
     [DEFAULT_PROFILE, INIT_PROFILE].iter().all(has)
 }

@@ -5,7 +5,7 @@ use super::seccomp::{
 };
 
 /// Number of arguments of a system call.
-pub const ARGUMENTS: u8 = 6;
+pub(crate) const ARGUMENTS: u8 = 6;
 
 /// A condition for one argument of a system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

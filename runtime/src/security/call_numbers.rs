@@ -84,7 +84,7 @@ const NEWER_NAMES: &str = "\
 
 /// Returns a map from the names of the system calls to their numbers.
 #[must_use]
-pub fn call_numbers() -> BTreeMap<&'static str, u32> {
+pub(crate) fn call_numbers() -> BTreeMap<&'static str, u32> {
     let old = NAMES.split_whitespace().zip(0..);
     old.chain(NEWER_NAMES.split_whitespace().zip(NEWER_START..)).filter(|(name, _)| *name != "-").collect()
 }

@@ -117,7 +117,7 @@ impl CapabilitySet {
 
     /// Returns a copy of the set that also contains `SYS_ADMIN`.
     #[must_use]
-    pub fn with_admin(self) -> Self {
+    pub(crate) fn with_admin(self) -> Self {
         Self(self.0 | number("SYS_ADMIN").map_or(0, |n| 1 << n))
     }
 

@@ -17,7 +17,7 @@ const SOCKET: u32 = 1;
 
 /// Returns a map from the names of the system calls to their numbers.
 #[must_use]
-pub fn call_numbers() -> BTreeMap<&'static str, u32> {
+pub(crate) fn call_numbers() -> BTreeMap<&'static str, u32> {
     NAMES.split_whitespace().zip(0..).filter(|(name, _)| *name != "-").chain(PRIVATE.iter().copied()).collect()
 }
 

@@ -26,7 +26,7 @@ const SHARED_LEVEL: &str = "s0";
 impl SelinuxLabels {
     /// Returns the label for the source of a mount.
     #[must_use]
-    pub fn for_source(&self, relabel: Relabel) -> String {
+    pub(crate) fn for_source(&self, relabel: Relabel) -> String {
         match relabel {
             Relabel::Shared => with_part(&self.mount, LEVEL, SHARED_LEVEL),
             Relabel::Private => self.mount.clone(),

@@ -19,7 +19,7 @@ const CAPABILITIES_MAX: u32 = 63;
 ///
 /// # Errors
 /// If a system call fails.
-pub fn limit_bounding_set(keep: CapabilitySet) -> io::Result<()> {
+pub(crate) fn limit_bounding_set(keep: CapabilitySet) -> io::Result<()> {
     for number in (0..=CAPABILITIES_MAX).filter(|n| keep.bits() & (1 << n) == 0) {
         let single = KernelSet::from_bits_retain(1 << number);
         match thread::remove_capability_from_bounding_set(single) {
@@ -36,7 +36,7 @@ pub fn limit_bounding_set(keep: CapabilitySet) -> io::Result<()> {
 ///
 /// # Errors
 /// If a system call fails.
-pub fn become_user(user_ids: &UserIds) -> io::Result<()> {
+pub(crate) fn become_user(user_ids: &UserIds) -> io::Result<()> {
     let groups: Vec<Gid> = user_ids.groups.iter().map(|g| Gid::from_raw(*g)).collect();
     thread::set_thread_groups(&groups)?;
     let gid = Gid::from_raw(user_ids.gid);
@@ -51,7 +51,7 @@ pub fn become_user(user_ids: &UserIds) -> io::Result<()> {
 ///
 /// # Errors
 /// If a system call fails.
-pub fn limit_capabilities(keep: CapabilitySet) -> io::Result<()> {
+pub(crate) fn limit_capabilities(keep: CapabilitySet) -> io::Result<()> {
     let now = thread::capabilities(None)?;
     let kept = now.permitted & KernelSet::from_bits_retain(keep.bits());
     let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: KernelSet::empty() };
@@ -65,7 +65,7 @@ pub fn limit_capabilities(keep: CapabilitySet) -> io::Result<()> {
 ///
 /// # Errors
 /// If the system call fails.
-pub fn replace_capabilities(set: CapabilitySet) -> io::Result<()> {
+pub(crate) fn replace_capabilities(set: CapabilitySet) -> io::Result<()> {
     let set = KernelSet::from_bits_retain(set.bits());
     Ok(thread::set_capabilities(
         None,
@@ -77,7 +77,7 @@ pub fn replace_capabilities(set: CapabilitySet) -> io::Result<()> {
 ///
 /// # Errors
 /// If the kernel refuses a limit.
-pub fn set_limits(limits: impl Iterator<Item = (Resource, Rlimit)>) -> io::Result<()> {
+pub(crate) fn set_limits(limits: impl Iterator<Item = (Resource, Rlimit)>) -> io::Result<()> {
     for (resource, limit) in limits {
         setrlimit(resource, limit)?;
     }
@@ -86,7 +86,7 @@ pub fn set_limits(limits: impl Iterator<Item = (Resource, Rlimit)>) -> io::Resul
 
 /// Sets the default limits of containers. If this process may not raise a limit to the default
 /// value, the limit is set to the highest allowed value.
-pub fn set_default_limits() {
+pub(crate) fn set_default_limits() {
     for (resource, limit) in limits::defaults() {
         if setrlimit(resource, limit).is_err() {
             let maximum = getrlimit(resource).maximum;

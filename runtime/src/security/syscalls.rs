@@ -108,11 +108,11 @@ const NATIVE: &[SystemCall] = calls!(SYS_getrlimit SYS_renameat SYS_setrlimit);
 /// Number of the call `io_pgetevents`. The libc crate does not have this number for every
 /// architecture. *Source:* the kernel's tables of system calls.
 #[cfg(target_arch = "x86_64")]
-pub const IO_PGETEVENTS: c_long = 333;
+pub(crate) const IO_PGETEVENTS: c_long = 333;
 /// Number of the call `io_pgetevents`. The libc crate does not have this number for every
 /// architecture. *Source:* the kernel's tables of system calls.
 #[cfg(not(target_arch = "x86_64"))]
-pub const IO_PGETEVENTS: c_long = 292;
+pub(crate) const IO_PGETEVENTS: c_long = 292;
 
 /// System calls for which the libc crate lacks a constant on some architectures. The numbers from
 /// 451 upwards are the same on all architectures.

@@ -94,7 +94,7 @@ pub fn resolve(wanted: &str, passwd: &str, group: &str) -> Result<UserIds, Unkno
 ///
 /// # Errors
 /// If `/etc/group` does not contain one of the names, or if an id is too large.
-pub fn add_groups(ids: &mut UserIds, wanted: &[String], group: &str) -> Result<(), UnknownUser> {
+pub(crate) fn add_groups(ids: &mut UserIds, wanted: &[String], group: &str) -> Result<(), UnknownUser> {
     for name in wanted {
         let gid = group_number(name, group)?;
         if gid > NUMBER_MAX {

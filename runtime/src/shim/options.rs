@@ -116,7 +116,7 @@ impl SharedNamespaces {
     /// Returns the flags of clone(2) for the new namespaces of the container. The cgroup namespace
     /// is created later, after the process has joined its cgroups.
     #[must_use]
-    pub fn clone_flags(&self) -> i32 {
+    pub(crate) fn clone_flags(&self) -> i32 {
         let own = |namespace, flag| if namespace == SharedNamespace::Own { flag } else { 0 };
         libc::CLONE_NEWNS
             | own(self.network, libc::CLONE_NEWNET)
@@ -164,14 +164,14 @@ impl ShimOptions {
     /// Returns whether the filter must be loaded as the last step. This is necessary if the filter
     /// may forbid system calls that the other steps need.
     #[must_use]
-    pub fn has_late_filter(&self) -> bool {
+    pub(crate) fn has_late_filter(&self) -> bool {
         matches!(self.filter, FilterChoice::Custom(_))
     }
 
     /// Returns whether the init process must keep `CAP_SYS_ADMIN` until the last step, in order to
     /// load its filter.
     #[must_use]
-    pub fn needs_admin_for_filter(&self) -> bool {
+    pub(crate) fn needs_admin_for_filter(&self) -> bool {
         self.has_late_filter() && !self.no_new_privileges
     }
 }

@@ -39,7 +39,7 @@ pub mod file {
 pub const VERSION: u32 = 1;
 
 /// Process name of a shim.
-pub const SHIM_NAME: &[u8] = b"skep:shim";
+pub(crate) const SHIM_NAME: &[u8] = b"skep:shim";
 
 /// Configuration of a shim. The daemon sends it as the first message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,7 +106,7 @@ impl ShimConfig {
 impl ShimConfig {
     /// Returns the configuration for an exec program in the same container.
     #[must_use]
-    pub fn for_exec(mut self, spec: ExecSpec) -> Self {
+    pub(crate) fn for_exec(mut self, spec: ExecSpec) -> Self {
         let term = [command::TERM.to_owned()];
         let term = term.iter().filter(|_| spec.terminal);
         self.env = command::merge_variables(term.chain(&self.env).chain(&spec.env));
@@ -243,15 +243,15 @@ pub const START: &[u8] = b"G";
 /// Maximum number of bytes of a configuration in one datagram. A larger configuration is split into
 /// several datagrams, because one large datagram would need a larger socket buffer. Including its
 /// one-byte tag, a datagram has at most 32 KiB.
-pub const PIECE_MAX: usize = 32 * 1024 - 1;
+pub(crate) const PIECE_MAX: usize = 32 * 1024 - 1;
 
 /// Maximum size of the [`ExecSpec`] of an exec program, in bytes. The kernel accepts at most 6
 /// MiB of arguments and environment. *Source:* execve(2).
-pub const SPEC_MAX: usize = 8 << 20;
+pub(crate) const SPEC_MAX: usize = 8 << 20;
 
 /// The datagram that tells the shim that the container's directories exist. The daemon sends it
 /// after the configuration.
-pub const DIRECTORIES_READY: [u8; 1] = *b"R";
+pub(crate) const DIRECTORIES_READY: [u8; 1] = *b"R";
 
 /// The datagram that tells the shim that the container's interfaces exist. The shim passes it on to
 /// the init process. The daemon sends it only if [`ShimConfig::waits_for_network`].

@@ -80,7 +80,7 @@ pub enum InitStage {
 }
 
 /// All steps, in the order in which they run.
-pub const INIT_STAGES: [InitStage; 24] = [
+pub(crate) const INIT_STAGES: [InitStage; 24] = [
     InitStage::JoinCgroups,
     InitStage::UnshareCgroups,
     InitStage::Detach,
@@ -111,7 +111,7 @@ impl InitStage {
     /// Returns whether the process of an exec program also runs this step. That process must run
     /// all steps that restrict the program.
     #[must_use]
-    pub fn applies_to_exec(self) -> bool {
+    pub(crate) fn applies_to_exec(self) -> bool {
         match self {
             Self::JoinCgroups
             | Self::Detach
@@ -189,7 +189,7 @@ pub fn candidates(program: &str, path: &str) -> Vec<String> {
 /// `found` is true if the program file exists. If the file exists but `errno` says "not found", the
 /// missing file is the program's interpreter or loader.
 #[must_use]
-pub fn exec_failure(program: &str, errno: i32, found: bool) -> (String, i32) {
+pub(crate) fn exec_failure(program: &str, errno: i32, found: bool) -> (String, i32) {
     let missing = matches!(errno, libc::ENOENT | libc::ENOTDIR);
     let reason = match errno {
         _ if missing && found => "its interpreter or loader, which it names itself, is not in the image".to_owned(),

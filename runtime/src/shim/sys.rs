@@ -31,7 +31,7 @@ pub enum Cloned {
 ///
 /// # Errors
 /// If a system call fails.
-pub fn clone_init(namespaces: i32, group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
+pub(crate) fn clone_init(namespaces: i32, group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
     clone(namespaces, group)
 }
 
@@ -40,7 +40,7 @@ pub fn clone_init(namespaces: i32, group: Option<BorrowedFd<'_>>) -> io::Result<
 ///
 /// # Errors
 /// If a system call fails.
-pub fn clone_process(group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
+pub(crate) fn clone_process(group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
     clone(0, group)
 }
 
@@ -53,7 +53,7 @@ pub fn clone_process(group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
 ///
 /// # Errors
 /// If the system call fails.
-pub fn clone_sibling() -> io::Result<Option<u32>> {
+pub(crate) fn clone_sibling() -> io::Result<Option<u32>> {
     let (flags, none) = (c_long::from(libc::CLONE_PARENT | libc::SIGCHLD), 0 as c_long);
     // SAFETY: without CLONE_VM, the child gets a copy of this single-threaded process and continues
     // as after `fork`, on a copy of the same stack. The call writes to no memory, because all of
@@ -95,7 +95,7 @@ fn clone(namespaces: i32, group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
 /// This function uses libc, because the safe wrappers cannot return the id of a child that was
 /// killed by a real-time signal.
 #[must_use]
-pub fn take_ended_child(kept: u32) -> Option<(u32, i32)> {
+pub(crate) fn take_ended_child(kept: u32) -> Option<(u32, i32)> {
     let flags = libc::WEXITED | libc::WNOHANG;
     let (pid, code) = wait_for_child(libc::P_ALL, 0, flags | libc::WNOWAIT)?;
     if pid == kept {
@@ -123,7 +123,7 @@ fn wait_for_child(kind: libc::idtype_t, id: u32, flags: i32) -> Option<(u32, i32
 ///
 /// # Errors
 /// If the kernel refuses the signal. The error is `ESRCH` if the process has ended.
-pub fn send_signal(pidfd: BorrowedFd<'_>, number: i32) -> io::Result<()> {
+pub(crate) fn send_signal(pidfd: BorrowedFd<'_>, number: i32) -> io::Result<()> {
     let (fd, number) = (c_long::from(pidfd.as_raw_fd()), c_long::from(number));
     // SAFETY: the only pointer is null, which requests the default siginfo.
     let code = unsafe { libc::syscall(libc::SYS_pidfd_send_signal, fd, number, 0 as c_long, 0 as c_long) };
@@ -135,32 +135,32 @@ const IGNORED_SIGNALS: [i32; 5] = [libc::SIGTERM, libc::SIGINT, libc::SIGHUP, li
 
 /// Ignores the signals that are often sent to a whole session or system service. The shim must keep
 /// running until its container ends. SIGKILL still stops it.
-pub fn ignore_signals() {
+pub(crate) fn ignore_signals() {
     for number in IGNORED_SIGNALS {
         set_disposition(number, libc::SIG_IGN);
     }
 }
 
 /// Reverts [`ignore_signals`] for the container's program.
-pub fn restore_signals() {
+pub(crate) fn restore_signals() {
     for number in IGNORED_SIGNALS {
         set_disposition(number, libc::SIG_DFL);
     }
 }
 
 /// Makes the kernel reap ended child processes automatically, so that no `wait` call is needed.
-pub fn ignore_child_exits() {
+pub(crate) fn ignore_child_exits() {
     set_disposition(libc::SIGCHLD, libc::SIG_IGN);
 }
 
 /// Reverts [`ignore_child_exits`].
-pub fn restore_child_exits() {
+pub(crate) fn restore_child_exits() {
     set_disposition(libc::SIGCHLD, libc::SIG_DFL);
 }
 
 /// Resets all signals to their defaults and unblocks them, because the process may have inherited
 /// other settings.
-pub fn reset_signals() {
+pub(crate) fn reset_signals() {
     for number in 1..=libc::SIGRTMAX() {
         set_disposition(number, libc::SIG_DFL);
     }
@@ -193,7 +193,7 @@ pub fn close_on_exec() {
 /// Closes all descriptors except the standard streams and `kept`. The caller must not own any other
 /// `File` or `OwnedFd`, because such an object would close its descriptor again when it is dropped.
 /// By then, the descriptor number could belong to an unrelated file.
-pub fn close_all_except(kept: &OwnedFd) {
+pub(crate) fn close_all_except(kept: &OwnedFd) {
     let kept = kept.as_fd().as_raw_fd().cast_unsigned();
     for (first, last) in [(3, kept.saturating_sub(1)), (kept + 1, libc::c_uint::MAX)] {
         if first <= last {
@@ -215,7 +215,7 @@ pub fn close_inherited(first: u32) {
 
 /// Ends the process with the exit code 0, without running the exit handlers of libraries. A shim
 /// does not need these handlers, and loading their code would take time.
-pub fn exit_at_once() -> ! {
+pub(crate) fn exit_at_once() -> ! {
     // SAFETY: the call has no pointers and does not return.
     unsafe { libc::_exit(0) }
 }

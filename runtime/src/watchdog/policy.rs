@@ -39,7 +39,7 @@ impl WatchdogRefresh {
 
     /// Returns the time of the refresh, or `None` if the machine was rebooted after the refresh.
     #[must_use]
-    pub fn in_boot(self, boot_id: &str) -> Option<Duration> {
+    pub(crate) fn in_boot(self, boot_id: &str) -> Option<Duration> {
         (self.boot_id == boot_id).then_some(self.at)
     }
 }

@@ -457,5 +457,5 @@ fn log_stream_ends_at_the_requested_time() {
 /// Resizes a terminal through its descriptor.
 pub(crate) fn resize(terminal: &Option<OwnedFd>, rows: u16, columns: u16) {
     let size = TerminalSize { rows, columns };
-    skep_runtime::container::set_terminal_size(terminal.as_ref().unwrap().as_fd(), size).unwrap();
+    skep_runtime::set_terminal_size(terminal.as_ref().unwrap().as_fd(), size).unwrap();
 }

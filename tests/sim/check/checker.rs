@@ -7,7 +7,7 @@ use skep_proto::model::{FeatureLevel, NodeId, ServiceId, TaskId};
 
 use super::super::scenarios::Scenarios;
 use super::super::time::Micros;
-use super::{containers, levels, networks, nodes, placement, secrets, stacks, tasks, updates};
+use super::{containers, networks, nodes, placement, secrets, stacks, tasks, updates};
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]

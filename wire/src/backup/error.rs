@@ -64,6 +64,7 @@ impl RepoError {
         self.is_archived
     }
 
+    /// Describes an object that is in an archive.
     pub fn archived(name: &str) -> Self {
         let message = format!(
             "{name} is archived in the target (Glacier); remove the lifecycle rule that does this, and restore the \
@@ -72,10 +73,12 @@ impl RepoError {
         Self { is_archived: true, ..Self::new(RepoErrorKind::Damaged, message) }
     }
 
+    /// Returns the time for which a busy server wants no further request.
     pub fn retry_after(&self) -> Duration {
         self.retry_after
     }
 
+    /// Sets that time.
     pub fn with_retry_after(self, retry_after: Duration) -> Self {
         Self { retry_after, ..self }
     }
@@ -85,18 +88,22 @@ impl RepoError {
         matches!(self.kind, RepoErrorKind::NotFound | RepoErrorKind::Damaged)
     }
 
+    /// Describes wrong data in the target.
     pub fn damaged(what: impl Display) -> Self {
         Self::new(RepoErrorKind::Damaged, format!("{what} is damaged in the target"))
     }
 
+    /// Describes wrong or missing data in the target.
     pub fn lost(what: impl Display) -> Self {
         Self::new(RepoErrorKind::Damaged, format!("{what} is damaged or missing in the target"))
     }
 
+    /// Describes wrong input.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(RepoErrorKind::Invalid, message)
     }
 
+    /// Says that the caller has cancelled the work.
     pub fn cancelled() -> Self {
         Self::new(RepoErrorKind::Cancelled, "the operation was cancelled")
     }
@@ -107,6 +114,7 @@ impl RepoError {
         error.into().downcast().unwrap_or_else(describe)
     }
 
+    /// Describes a failure of a local file.
     pub fn file(verb: &str, path: &Path, error: impl Into<io::Error>) -> Self {
         Self::local(format_args!("{verb} {}", path.display()), error)
     }

@@ -18,10 +18,13 @@ const REGION_DOMAINS: [&str; 3] = [".digitaloceanspaces.com", ".your-objectstora
 /// A server, a bucket and a folder in it. Its text is a URL that means the same with any credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct S3Location {
+    /// The scheme and the host of the server.
     pub endpoint: String,
+    /// The name of the bucket.
     pub bucket: String,
     /// Empty, or ends with a slash.
     pub prefix: String,
+    /// The region for signatures.
     pub region: String,
     /// Whether requests name the bucket in the host, and not in the path.
     pub is_virtual_host: bool,

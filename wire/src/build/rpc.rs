@@ -134,7 +134,10 @@ impl RpcOutput {
     }
 
     /// Like [`Self::send`], for a blocking thread.
-    pub fn send_blocking(&self, message: &impl Message) -> io::Result<()> {
+    ///
+    /// # Errors
+    /// If the call has ended.
+    pub(crate) fn send_blocking(&self, message: &impl Message) -> io::Result<()> {
         self.0.blocking_send(Ok(message.encode_to_vec().into())).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
@@ -151,6 +154,7 @@ impl RpcOutput {
         Ok(())
     }
 
+    /// Returns whether the call has ended.
     pub fn is_closed(&self) -> bool {
         self.0.is_closed()
     }
@@ -198,6 +202,9 @@ impl Rpc {
     }
 
     /// Ends the output, and waits until the server has ended the call.
+    ///
+    /// # Errors
+    /// If the call fails.
     pub async fn finish(self) -> Result<(), Status> {
         let Self { mut input, output } = self;
         drop(output);
@@ -291,6 +298,9 @@ impl RpcCaller {
     }
 
     /// Makes a call with one message in each direction.
+    ///
+    /// # Errors
+    /// If the call fails.
     pub async fn ask<M: Message + Default>(&self, path: &str, question: &impl Message) -> Result<M, Status> {
         let Rpc { mut input, output } = self.call(path, &[]);
         // If the server has already refused the call, the input has the reason.

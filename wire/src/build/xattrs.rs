@@ -15,6 +15,9 @@ pub fn keeps_xattr(name: &[u8]) -> bool {
 }
 
 /// Returns the extended attributes that belong in an image, sorted by name.
+///
+/// # Errors
+/// If the file cannot be read.
 pub fn read_xattrs(path: &Path) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let read = |call: &dyn Fn(&mut [u8]) -> rustix::io::Result<usize>| {
         let with_size = |size| {

@@ -129,6 +129,10 @@ impl CredentialStore {
     }
 
     /// Like [`Self::get`], but does not block while a helper runs, and limits the helper's time.
+    ///
+    /// # Errors
+    /// If the file or the helper fails.
+    #[expect(clippy::missing_panics_doc, reason = "the command has pipes")]
     pub async fn get_in_background(&self, registry: &str) -> Result<Option<Credentials>, CredentialError> {
         let config = self.read()?;
         let Some(helper) = config.helper(registry) else { return Ok(config.credentials(registry)) };

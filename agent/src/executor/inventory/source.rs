@@ -11,7 +11,9 @@ use rustix::fs::XattrFlags;
 use skep_engine::container::{BindSource, Containers};
 use skep_engine::volume::{MountEntry, PLACEHOLDER, Volume, Volumes, data_id, mount_entries};
 use skep_proto::model::DataKind;
-use skep_proto::model::data::{VolumeStorage, is_path, is_shared_filesystem, is_system_path, volume_storage};
+use skep_proto::model::data::{
+    VolumeStorage, is_path, is_shared_filesystem, is_system_path, is_temporary, volume_storage,
+};
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 
 use super::shared::shared_id;
@@ -21,9 +23,6 @@ const LINKS_MAX: usize = 40;
 
 /// The extended attribute of a directory that this node has created for a task.
 const CREATED_MARK: &str = "trusted.skep.created";
-
-/// The directories that a machine may replace or empty at each boot.
-const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
 
 /// The visible mount at each mount point.
 #[derive(Debug, Default)]
@@ -145,8 +144,8 @@ impl Source {
         }
         let mount = table.shared_mount(&resolved).cloned();
         let kind = if mount.is_some() { DataKind::Shared } else { local_kind(&resolved) };
-        let is_temporary = TEMPORARY.iter().map(Path::new).any(|temporary| temporary == path || temporary == resolved);
-        let subject = if is_temporary { MarkSubject::Unmarked } else { MarkSubject::Path };
+        let subject =
+            if is_temporary(path) || is_temporary(&resolved) { MarkSubject::Unmarked } else { MarkSubject::Path };
         Self { kind, path: resolved, mount, subject }
     }
 

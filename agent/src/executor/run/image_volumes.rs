@@ -205,7 +205,7 @@ impl SlotVolumes {
         labels.extend([(KEPT_PATH.to_owned(), path), (TURN.to_owned(), next.to_string())]);
         labels.insert(KEPT_USED_AT.to_owned(), wall().0.to_string());
         let order = self.unstarted.tasks.lock().get(&self.task).and_then(|it| it.order.clone());
-        let is_replica = order.is_some_and(|order| is_of_replica(&order, &clean(&mount.target)));
+        let is_replica = order.is_some_and(|order| is_of_replica(&order, &clean_path(&mount.target)));
         let is_new = self.containers.volumes().get(&mount.name).is_ok_and(|it| turn(&it) == 0);
         if !mount.labels.contains_key(KEPT_BY_REPLICA) && (is_new || !is_replica) {
             labels.insert(KEPT_BY_REPLICA.to_owned(), if is_replica { "true" } else { "" }.to_owned());
@@ -221,7 +221,7 @@ fn is_of_replica(order: &TaskOrder, path: &str) -> bool {
 
 /// Returns whether an anonymous volume in the spec of a task can become data.
 fn may_become_data(order: &TaskOrder, mount: &VolumeMount) -> bool {
-    let (labels, path) = (&order.template.service_labels, clean(&mount.target));
+    let (labels, path) = (&order.template.service_labels, clean_path(&mount.target));
     let is_plain = mount.driver_options.is_empty() && mount.subpath.is_empty() && mount.access == MountAccess::Writable;
     let is_replica = order.slot > 0 && !labels.contains_key(JOB_LABEL);
     is_plain && is_replica && !is_cache(labels, &path) && !is_disposable(Path::new(&path))
@@ -294,7 +294,7 @@ impl RuntimeExecutor {
         let mut paths = BTreeSet::from_iter(spawn_blocking(move || slot.bound_paths()).await.map_err(failure)?);
         paths.extend(self.declared_paths(&config.spec.image));
         for mount in config.volumes.iter_mut().filter(|it| it.name.is_empty() && may_become_data(order, it)) {
-            let path = clean(&mount.target);
+            let path = clean_path(&mount.target);
             mount.labels.insert(KEPT_PATH.to_owned(), path.clone());
             if is_of_replica(order, &path) && !paths.contains(&path) {
                 mount.labels.insert(KEPT_BY_REPLICA.to_owned(), USED_ONCE.to_owned());
@@ -425,7 +425,7 @@ impl RuntimeExecutor {
             let Some((container, since)) = running.zip(since) else { continue };
             let is_anonymous = |it: &&VolumeMount| it.labels.contains_key(ANONYMOUS) && may_become_data(order, it);
             let mut mounts = Vec::from_iter(container.config.volumes.iter().filter(is_anonymous).cloned());
-            mounts.retain(|it| !is_of_replica(order, &clean(&it.target)));
+            mounts.retain(|it| !is_of_replica(order, &clean_path(&it.target)));
             for mount in mounts {
                 let slot = self.slot_volumes(order.task, &container.config);
                 let keep = move || {

@@ -8,7 +8,7 @@ use super::TaskMachine;
 impl TaskMachine {
     /// Blocks the task from starting until it receives
     /// [`TaskInput::StartAllowed`](crate::task::TaskInput::StartAllowed).
-    pub fn forbid_start(&mut self) {
+    pub(crate) fn forbid_start(&mut self) {
         self.start_allowed = false;
     }
 
@@ -30,7 +30,7 @@ impl TaskMachine {
     /// Returns whether the task needs a timer for its disconnect timeout: its program may be
     /// running, and the timeout has not fired yet.
     #[must_use]
-    pub fn needs_stop_timer(&self) -> bool {
+    pub(crate) fn needs_stop_timer(&self) -> bool {
         self.may_run() && self.disconnected.is_none()
     }
 

@@ -51,9 +51,7 @@ pub trait S3Signer: Send + Sync {
     async fn sign(&self, request: &S3Request) -> Result<String>;
 
     /// Returns a URL that permits a write. It may demand the header `Content-MD5` with the value `md5`.
-    async fn sign_upload(&self, name: &str, _md5: &str) -> Result<String> {
-        self.sign(&S3Request::Put(name.into())).await
-    }
+    async fn sign_upload(&self, name: &str, md5: &str) -> Result<String>;
 }
 
 /// A bucket with its credentials.

@@ -76,11 +76,7 @@ impl Storage for S3Storage {
         let sum = tokio::task::spawn_blocking(move || Md5::digest(&copy)).await.map_err(|_| RepoError::cancelled())?;
         let encoded = STANDARD.encode(sum);
         let url = self.signer.sign_upload(name, &encoded).await?;
-        let mut request = Request::put(&url).header(header::CONTENT_LENGTH, data.len());
-        // An older leader does not sign the header, and servers may refuse an unsigned one.
-        if parameter(&url, "X-Amz-SignedHeaders=").contains("content-md5") {
-            request = request.header("content-md5", encoded);
-        }
+        let request = Request::put(&url).header(header::CONTENT_LENGTH, data.len()).header("content-md5", encoded);
         let response = self.send(&S3Request::Put(name.into()), request, data, None).await?;
         let tag = text_of(&response, "etag").unwrap_or_default().trim_matches('"');
         Ok(tag.eq_ignore_ascii_case(&hex::encode(sum)))

@@ -89,11 +89,12 @@ fn volume_that_does_not_fit_is_soon_left_alone() {
 #[test]
 fn only_host_paths_with_the_data_of_a_stack_get_snapshots() {
     for (mounts, relative, expected) in [
-        (&[("/srv/shop/up", "/up")][..], "/up", Some("/srv/shop/up")),
-        (&[("/srv/up", "/up")], "", None),
-        (&[("/srv/pg", "/var/lib/postgresql/data")], "", Some("/srv/pg")),
-        (&[("/var/lib/docker", "/var/lib/docker")], "", None),
-        (&[("/srv/shop", "/app"), ("/srv/shop/up", "/up")], "/app:/up", Some("/srv/shop/up")),
+        (&[("/srv/shop/up", "/up")][..], "/up", &["/srv/shop/up"][..]),
+        (&[("/srv/up", "/up")], "", &[]),
+        (&[("/srv/pg", "/var/lib/postgresql/data")], "", &["/srv/pg"]),
+        (&[("/srv/es", "/usr/share/elasticsearch/data")], "", &["/srv/es"]),
+        (&[("/var/lib/docker", "/var/lib/docker")], "", &[]),
+        (&[("/srv/shop", "/app"), ("/srv/shop/up", "/up")], "/app:/up", &["/srv/shop", "/srv/shop/up"]),
     ] {
         let mut world = unattended("false");
         let mut spec = replicated(1);
@@ -112,7 +113,9 @@ fn only_host_paths_with_the_data_of_a_stack_get_snapshots() {
             world.apply(vec![Change::SetDataClaims(vec![claim])]);
         }
         let covered = coverage::covered(&world.state);
-        assert_eq!(Vec::from_iter(covered.values().map(|it| it.claim.source.as_str())), Vec::from_iter(expected));
+        assert_eq!(Vec::from_iter(covered.values().map(|it| it.claim.source.as_str())), expected);
+        let inner = crate::backups::host_paths::inner_paths(&world.state, mounts[0].0, Some(node_id(1)));
+        assert_eq!(inner, ["up"][..mounts.len() - 1]);
         let plan = KeepPlan { specs: &[], is_rollback: false };
         assert_eq!(coverage::plan_notices(&world.state, (service, &spec), plan), [""; 0], "{mounts:?}");
         assert_eq!(coverage::uncovered_records(&world.state), []);

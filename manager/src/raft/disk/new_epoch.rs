@@ -75,7 +75,7 @@ impl RecoveredState {
     /// Starts the new epoch from the given state, for example from a backup. `term` is the last
     /// Raft term of this state.
     #[must_use]
-    pub fn from_state(state: State, term: u64) -> Self {
+    pub(crate) fn from_state(state: State, term: u64) -> Self {
         let (store, _) = Store::new();
         store.install(state);
         Self { store, term, _dir: None }

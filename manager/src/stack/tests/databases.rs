@@ -65,6 +65,6 @@ fn only_a_database_on_a_file_server_waits_for_its_lost_node() {
         world.set_node_state(if home == crate::fixture::node_id(1) { 1 } else { 2 }, NodeState::Down);
         world.run_stack(200);
         let runs_elsewhere = |task: &Task| task.node != Some(home) && task.status.state == TaskState::Running;
-        assert_eq!(!world.state.tasks().any(|task| runs_elsewhere(task)), waits, "{target}");
+        assert_eq!(!world.state.tasks().any(runs_elsewhere), waits, "{target}");
     }
 }

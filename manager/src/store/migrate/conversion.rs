@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use skep_proto::model::data::is_temporary;
 use skep_proto::model::data_mark::DataMark;
 use skep_proto::model::template::TaskValues;
 use skep_proto::model::{Cluster, DataKind, KeptVolumes, Moment, Node, NodeId, Service, ServiceId, Slot, TaskId};
@@ -61,10 +62,17 @@ impl ApplyContext<'_> {
     }
 }
 
+impl State {
+    /// Returns the node that a record gives a slot, until the rise has converted the records.
+    pub(crate) fn recorded_node(&self, service: &Service, slot: Slot) -> Option<NodeId> {
+        self.earlier_volume_node(service, slot)
+    }
+}
+
 /// Returns the mark for a claim on a source, or `None` if the node is known to lack a local copy.
 fn local_mark(node: &Node, source: &str) -> Option<DataMark> {
     let may_be_local = node.description.data.kind(source).is_none_or(DataKind::is_local);
-    may_be_local.then(|| mark_on(node, source).unwrap_or(DataClaim::ASSUMED))
+    (may_be_local && !is_temporary(source.as_ref())).then(|| mark_on(node, source).unwrap_or(DataClaim::ASSUMED))
 }
 
 /// Returns the slots of a service whose node a record names.

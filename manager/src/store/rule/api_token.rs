@@ -19,7 +19,7 @@ impl State {
     }
 
     /// Returns all API tokens.
-    pub fn api_tokens(&self) -> impl Iterator<Item = &Arc<ApiToken>> {
+    pub(crate) fn api_tokens(&self) -> impl Iterator<Item = &Arc<ApiToken>> {
         self.api_tokens.values()
     }
 
@@ -37,7 +37,7 @@ impl State {
 
     /// Returns the encoded records of the audit log. The records of each kind are in order.
     #[must_use]
-    pub fn audit_records(&self) -> Vec<Bytes> {
+    pub(crate) fn audit_records(&self) -> Vec<Bytes> {
         self.audit.encoded()
     }
 }

@@ -36,7 +36,7 @@ impl State {
     }
 
     /// Forgets the webhook, so that a copy of the swarm posts nothing.
-    pub fn switch_notify_off(&mut self) {
+    pub(crate) fn switch_notify_off(&mut self) {
         self.notify = NotifyRecord::default();
     }
 }

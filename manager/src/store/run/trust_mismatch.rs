@@ -26,7 +26,7 @@ impl Store {
     /// Returns which manager has an outdated root, after a connection or call to another manager
     /// has failed. Returns `None` if the call failed for another reason.
     #[must_use]
-    pub fn outdated_root(&self, error: &(dyn Error + 'static)) -> Option<OutdatedRoot> {
+    pub(crate) fn outdated_root(&self, error: &(dyn Error + 'static)) -> Option<OutdatedRoot> {
         if !is_trust_mismatch(error) {
             return None;
         }
@@ -44,7 +44,7 @@ impl Store {
 
     /// Records whether this manager or its peer `raft_id` has an outdated root certificate. If
     /// `why` is `None`, the record for that peer is cleared.
-    pub fn set_trust_mismatch(&self, raft_id: u64, why: Option<OutdatedRoot>) {
+    pub(crate) fn set_trust_mismatch(&self, raft_id: u64, why: Option<OutdatedRoot>) {
         let mut trust_mismatch = self.inner.trust_mismatch.lock();
         match why {
             Some(why) => trust_mismatch.insert(raft_id, why),
@@ -60,7 +60,7 @@ impl Store {
 
     /// Returns the Raft ids of the managers that answer but have an outdated root.
     #[must_use]
-    pub fn managers_with_outdated_root(&self) -> BTreeSet<u64> {
+    pub(crate) fn managers_with_outdated_root(&self) -> BTreeSet<u64> {
         let trust_mismatch = self.inner.trust_mismatch.lock();
         trust_mismatch.iter().filter(|(_, why)| **why == OutdatedRoot::Theirs).map(|(id, _)| *id).collect()
     }

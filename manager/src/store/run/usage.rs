@@ -26,7 +26,7 @@ impl Store {
     }
 
     /// Stores the periodic report of a node about its services and its disk.
-    pub fn record_load(&self, node: NodeId, report: &pb::LoadReport, now: Moment) {
+    pub(crate) fn record_load(&self, node: NodeId, report: &pb::LoadReport, now: Moment) {
         let state = self.read();
         self.inner.leader_state.write().load.record(&state, node, report, now);
     }

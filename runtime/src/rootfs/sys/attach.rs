@@ -42,7 +42,7 @@ impl MountSources {
     ///
     /// # Errors
     /// If a source cannot be opened, or if it is on a mount without the requested propagation.
-    pub fn open_shared(mounts: &[Mount]) -> io::Result<Self> {
+    pub(crate) fn open_shared(mounts: &[Mount]) -> io::Result<Self> {
         let open = |mount: &Mount| match &mount.source {
             MountSource::Path { path, subpath, recursive } if is_shared(mount.propagation) => {
                 let source = open_path(path, subpath)?;
@@ -76,7 +76,7 @@ impl MountSources {
     ///
     /// # Errors
     /// If a source cannot be opened.
-    pub fn open_private(&mut self, mounts: &[Mount], scratch: &Path) -> io::Result<()> {
+    pub(crate) fn open_private(&mut self, mounts: &[Mount], scratch: &Path) -> io::Result<()> {
         for (mount, source) in mounts.iter().zip(&mut self.0).filter(|(_, source)| source.is_none()) {
             let opened = match &mount.source {
                 MountSource::Path { path, subpath, recursive } => {

@@ -21,7 +21,7 @@ const DESCRIPTORS_MAX: c_int = 256;
 ///
 /// # Errors
 /// If the process cannot be cloned, for example because of the process limit.
-pub fn fork_program() -> io::Result<()> {
+pub(crate) fn fork_program() -> io::Result<()> {
     let former = block_signals();
     // SAFETY: the process has one thread, so the child gets a consistent copy of its memory.
     match unsafe { libc::fork() } {
