@@ -54,7 +54,7 @@ pub(crate) async fn add(leader: &Manager, dir: &Path, name: &str) -> anyhow::Res
         epoch: ClusterEpoch::default(),
         newest_level: NEWEST,
     };
-    Manager::join(config).await.context("add a manager")
+    Manager::join(config, &Default::default()).await.context("add a manager")
 }
 
 fn described(hostname: &str) -> NodeDescription {

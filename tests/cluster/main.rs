@@ -48,7 +48,6 @@ mod migration_dockerd;
 mod networks;
 mod node_copies;
 mod nodes;
-mod old_spares;
 mod operator;
 mod outages;
 mod overlays;

@@ -16,7 +16,7 @@ use crate::dockerfile::{CheckWarning, Checks, Dockerfile, DockerfileError, LineR
 use crate::error::{BuildError, ErrorLocation, Result};
 use crate::files::FileTree;
 use crate::pattern::{PathFilter, ignore_patterns};
-use crate::plan::{BaseConfigs, BuildPlan, External, FileSource, PlanOptions, Planned, plan_checked};
+use crate::plan::{BaseConfigs, BuildPlan, External, FileSource, PlanOptions, Planned, plan};
 use crate::{ContextSource, DockerfileSource, FolderQuery};
 
 pub(super) const IGNORE_FILE: &str = ".dockerignore";
@@ -89,7 +89,7 @@ fn plan_text(
     let mut checks = Checks::of_text(text, argument.map(String::as_str))?;
     checks.covers_all_stages = ignored.is_some() && options.target.is_none();
     checks.ignored = ignored;
-    let planned = plan_checked(&file, options, configs, &checks)?;
+    let planned = plan(&file, options, configs, &checks)?;
     Ok((file, planned, checks))
 }
 

@@ -15,16 +15,11 @@ use crate::dockerfile::{
 /// A longer chain of stages that depend on each other is refused.
 const DEPTH_MAX: usize = 256;
 
-/// Plans a build, or returns the images whose configurations are missing in `configs`.
+/// Plans a build, or returns the images whose configurations are missing in `configs`. Adds warnings to `checks`.
 ///
 /// # Errors
 /// If an instruction of a needed stage is invalid, or if stages need each other.
-pub fn plan(file: &Dockerfile, options: &PlanOptions, configs: &BaseConfigs) -> Result<Planned, DockerfileError> {
-    plan_checked(file, options, configs, &Checks::default())
-}
-
-/// Like [`plan`], and adds the warnings of a complete plan to `checks`.
-pub(crate) fn plan_checked(
+pub(crate) fn plan(
     file: &Dockerfile,
     options: &PlanOptions,
     configs: &BaseConfigs,

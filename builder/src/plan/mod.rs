@@ -24,7 +24,7 @@ mod stage;
 mod tests;
 
 pub use graph::plan;
-pub(crate) use graph::plan_checked;
+pub(crate) use graph::plan;
 pub use image::{BuiltLayer, ImageDraft};
 pub use mode::ModeChange;
 pub use model::{

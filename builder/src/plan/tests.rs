@@ -22,7 +22,7 @@ fn try_plan(text: &str, options: &PlanOptions) -> Result<BuildPlan, DockerfileEr
 fn try_checked(text: &str, options: &PlanOptions, checks: &Checks) -> Result<BuildPlan, DockerfileError> {
     let (file, mut configs) = (Dockerfile::parse(text.as_bytes())?, BaseConfigs::new());
     loop {
-        let missing = match plan_checked(&file, options, &configs, checks)? {
+        let missing = match plan(&file, options, &configs, checks)? {
             Planned::Ready(plan) => return Ok(plan),
             Planned::Needs(missing) => missing,
         };

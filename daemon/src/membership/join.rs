@@ -71,7 +71,7 @@ async fn join_swarm(
     files.write_swarm(&swarm)?;
     files.pending_join.forget()?;
     let manager = match manager {
-        true => Some(Manager::join(manager::config(files, &swarm, &identity)?).await?),
+        true => Some(Manager::join(manager::config(files, &swarm, &identity)?, &Default::default()).await?),
         false => None,
     };
     machine.activate(swarm, identity, manager).await

@@ -39,7 +39,7 @@ pub(super) async fn join(
     cancel_join: &CancellationToken,
 ) -> anyhow::Result<Manager> {
     files.remove_state().await?;
-    match Manager::join_until_cancelled(config, cancel_join).await {
+    match Manager::join(config, cancel_join).await {
         Ok(manager) => Ok(manager),
         Err(error) => {
             files.remove_state().await?;

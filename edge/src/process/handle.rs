@@ -79,15 +79,7 @@ impl Edge {
     ///
     /// # Errors
     /// If the process does not start or does not answer.
-    pub async fn apply(&self, config: Arc<EdgeConfig>) -> Result<Vec<EdgeError>, EdgeError> {
-        self.apply_with(config, Arc::default()).await
-    }
-
-    /// Does the same as [`Self::apply`], with further settings.
-    ///
-    /// # Errors
-    /// If the process does not start or does not answer.
-    pub async fn apply_with(
+    pub async fn apply(
         &self,
         config: Arc<EdgeConfig>,
         options: Arc<EdgeOptions>,

@@ -120,7 +120,7 @@ impl TestNode {
     }
 
     pub(crate) async fn problems(&self) -> Vec<EdgeError> {
-        self.edge.apply_with(Arc::new(self.config.clone()), Arc::new(self.options.clone())).await.unwrap()
+        self.edge.apply(Arc::new(self.config.clone()), Arc::new(self.options.clone())).await.unwrap()
     }
 
     pub(crate) async fn apply(&self) {

@@ -108,14 +108,9 @@ impl ReadProgress {
         self.agent_errors.insert(error.to_owned())
     }
 
-    /// Like [`Self::next_on_leader`], but uses only the replicated states of tasks.
-    pub fn next(&mut self, state: &State) -> NextSubscriptions {
-        self.next_on_leader(state, &LeaderState::default())
-    }
-
     /// Returns a subscription for each task that has no subscription yet, or whose subscription has
     /// failed. Only `leader` knows the tasks that have started but are not healthy yet.
-    pub(crate) fn next_on_leader(&mut self, state: &State, leader: &LeaderState) -> NextSubscriptions {
+    pub(crate) fn next(&mut self, state: &State, leader: &LeaderState) -> NextSubscriptions {
         let mut wanted: BTreeMap<(NodeId, SubscriptionKind), Vec<TaskId>> = BTreeMap::new();
         let mut down: BTreeMap<NodeId, usize> = BTreeMap::new();
         let unsubscribed = self.unsubscribed(state, leader);
@@ -312,20 +307,20 @@ mod tests {
     fn log_reader_has_one_subscription_per_node() {
         let (world, service) = running();
         let mut progress = follow(service, 10);
-        let next = progress.next(&world.state);
+        let next = progress.next(&world.state, &LeaderState::default());
         let tasks: usize = next.subscriptions.iter().map(|subscription| subscription.tasks.len()).sum();
         assert_eq!((tasks, next.warnings.len()), (2, 0));
         assert!(next.subscriptions.iter().all(|subscription| subscription.options.tail == 10));
-        assert_eq!(progress.next(&world.state), NextSubscriptions::default());
+        assert_eq!(progress.next(&world.state, &LeaderState::default()), NextSubscriptions::default());
     }
 
     #[test]
     fn log_of_a_new_task_is_read_from_the_first_line() {
         let (mut world, service) = running();
         let mut progress = follow(service, 0);
-        progress.next(&world.state);
+        progress.next(&world.state, &LeaderState::default());
         run(&mut world, service, 3);
-        let next = progress.next(&world.state);
+        let next = progress.next(&world.state, &LeaderState::default());
         assert_eq!(
             next.subscriptions
                 .iter()
@@ -339,13 +334,13 @@ mod tests {
     fn interrupted_log_resumes_at_the_next_line() {
         let (world, service) = running();
         let mut progress = follow(service, -1);
-        let first = progress.next(&world.state).subscriptions.remove(0);
+        let first = progress.next(&world.state, &LeaderState::default()).subscriptions.remove(0);
         let task = first.tasks[0];
         let lines = |times: &[(u64, &str)]| times.iter().map(|(at, text)| line(task, *at, text)).collect::<Vec<_>>();
         assert_eq!(progress.without_duplicates(lines(&[(1, "a"), (2, "b"), (2, "c")])).len(), 3);
         progress.mark_missing(&first.tasks);
         assert!(!progress.missing.is_empty());
-        let second = progress.next(&world.state).subscriptions.remove(0);
+        let second = progress.next(&world.state, &LeaderState::default()).subscriptions.remove(0);
         assert_eq!((second.node, second.options.since, second.options.tail), (first.node, 2, -1));
         assert_eq!(progress.mark_available(&second.tasks), first.tasks.len());
         assert!(progress.missing.is_empty());
@@ -364,9 +359,9 @@ mod tests {
     fn log_subscription_is_retried_if_no_line_arrived() {
         let (world, service) = running();
         let mut progress = follow(service, 0);
-        let first = progress.next(&world.state).subscriptions.remove(0);
+        let first = progress.next(&world.state, &LeaderState::default()).subscriptions.remove(0);
         progress.mark_missing(&first.tasks);
-        assert_eq!(progress.next(&world.state).subscriptions, [first]);
+        assert_eq!(progress.next(&world.state, &LeaderState::default()).subscriptions, [first]);
     }
 
     #[test]
@@ -374,11 +369,11 @@ mod tests {
         let (mut world, service) = running();
         world.set_node_state(1, NodeState::Down);
         let mut progress = follow(service, -1);
-        let next = progress.next(&world.state);
+        let next = progress.next(&world.state, &LeaderState::default());
         assert_eq!((next.subscriptions.len(), next.warnings.len()), (1, 1));
-        assert_eq!(progress.next(&world.state), NextSubscriptions::default());
+        assert_eq!(progress.next(&world.state, &LeaderState::default()), NextSubscriptions::default());
         world.set_node_state(1, NodeState::Ready);
-        let next = progress.next(&world.state);
+        let next = progress.next(&world.state, &LeaderState::default());
         assert_eq!(next.subscriptions.iter().map(|subscription| subscription.node).collect::<Vec<_>>(), [node_id(1)]);
     }
 

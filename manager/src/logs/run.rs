@@ -166,7 +166,7 @@ impl Reader {
     /// spent on finding these tasks.
     async fn subscribe(&mut self) -> Result<Duration, ReaderGone> {
         let mut timer = sys::StepTimer::start();
-        let next = self.progress.next_on_leader(&self.broker.store.read(), &self.broker.store.leader_state());
+        let next = self.progress.next(&self.broker.store.read(), &self.broker.store.leader_state());
         let cost = timer.lap();
         for warning in next.warnings {
             self.warn(warning).await?;

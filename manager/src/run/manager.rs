@@ -125,17 +125,9 @@ impl Manager {
     /// attempt.
     ///
     /// # Errors
-    /// If the port or the disk cannot be used, no manager can be reached, or the managers reject
-    /// the request.
-    pub async fn join(config: ManagerConfig) -> Result<Self, ManagerError> {
-        Self::join_until_cancelled(config, &CancellationToken::new()).await
-    }
-
-    /// Like [`Manager::join`], but stops when the cancellation token is cancelled.
-    ///
-    /// # Errors
-    /// In the same cases as [`Manager::join`], and also if the join was cancelled.
-    pub async fn join_until_cancelled(
+    /// If the port or the disk cannot be used, no manager can be reached, the managers reject
+    /// the request, or the join is cancelled.
+    pub async fn join(
         config: ManagerConfig,
         cancelled: &CancellationToken,
     ) -> Result<Self, ManagerError> {

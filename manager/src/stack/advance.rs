@@ -20,10 +20,6 @@ use crate::images::rollback::restore_names;
 use crate::policy::ReleaseGate;
 use crate::store::{Change, State};
 
-/// How long a stack object is kept if a manager of an older version has rolled back the stack's
-/// first deploy. During this time, users can still read why the deploy failed.
-const UNDONE_KEPT_FOR: Duration = Duration::from_secs(24 * 3600);
-
 /// The next step of a stack.
 #[derive(Debug, Default)]
 pub struct StackAdvance {
@@ -60,11 +56,6 @@ pub(super) fn advance_through(
     let Some((object, stack)) = state.stack(name) else { return StackAdvance::default() };
     if stack.rollout.removing {
         return finish_removal(state, object);
-    }
-    if let Some(undone) = stack.undone_deploy() {
-        let is_new =
-            |part: &Object| part.spec.labels.contains_key(NAME_LABEL) && part.meta.created_at.0 >= undone.created_at;
-        return StackAdvance { cleanup: removals(state, name, is_new), ..StackAdvance::default() };
     }
     if !stack.is_open() {
         // Only a stack that wakes has waiting services without a deploy.
@@ -260,16 +251,12 @@ fn finish_removal(state: &State, object: &Object) -> StackAdvance {
 /// Finds the stacks that have no services, and returns the changes that remove their stack objects.
 /// `docker stack rm` does not know about stack objects, so it does not remove them.
 #[must_use]
-pub fn abandoned(state: &State, now: Moment) -> Vec<Change> {
+pub fn abandoned(state: &State) -> Vec<Change> {
     let used: BTreeSet<String> =
         state.services().filter_map(|service| stack_of(&service.spec.labels).map(str::to_ascii_lowercase)).collect();
     let stacks = state.objects(ObjectKind::Stack).filter_map(|object| state.stack(&object.spec.name));
-    let is_kept = |stack: &StackContent| {
-        let is_recent = |undone: &pb::StackRevision| Moment(undone.created_at) + UNDONE_KEPT_FOR > now;
-        stack.rollout.removing || stack.undone_deploy().is_some_and(is_recent)
-    };
     let unused =
-        stacks.filter(|(object, stack)| !is_kept(stack) && !used.contains(&object.spec.name.to_ascii_lowercase()));
+        stacks.filter(|(object, stack)| !stack.rollout.removing && !used.contains(&object.spec.name.to_ascii_lowercase()));
     unused.map(|(object, _)| object_removal(object)).collect()
 }
 

@@ -125,8 +125,7 @@ impl<'a> StackDraft<'a> {
     /// Returns the stack's history, or `None` if the stack has no services. A history without
     /// services is stale: `docker stack rm` removes the services but leaves the history behind.
     pub(super) fn history(&self) -> Option<&'a StackContent> {
-        let stack = self.state.stack(self.name).map(|(_, stack)| stack);
-        stack.filter(|stack| !self.live.is_empty() && stack.undone_deploy().is_none())
+        if self.live.is_empty() { None } else { self.state.stack(self.name).map(|(_, stack)| stack) }
     }
 
     pub(super) fn add(&mut self, stage: Stage, change: Change) {
@@ -313,15 +312,9 @@ impl<'a> StackDraft<'a> {
         self.add_data_notices(revision.origin() == pb::StackOrigin::Rollback);
         self.put_in_order(&revision);
         let history = self.history();
-        // Do not reuse the revision number of a deploy that was rolled back, because a client may
-        // still wait for that deploy.
-        let undone = self.state.stack(self.name).and_then(|(_, stack)| stack.undone_deploy());
-        let newest = history.and_then(|stack| stack.revisions.last()).or(undone);
+        let newest = history.and_then(|stack| stack.revisions.last());
         self.plan.revision = newest.map_or(0, |newest| newest.number);
         self.plan.changes = ended.is_some() || self.has_changes(&revision.dependencies);
-        if undone.is_some() && !self.plan.changes {
-            self.plan.revision = 0;
-        }
         let now = Moment(revision.created_at);
         // Without a revision of its own, a later wait would report the outcome of the last deploy.
         let follows_failure = revision.origin() == pb::StackOrigin::Deploy

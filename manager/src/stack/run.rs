@@ -106,7 +106,7 @@ async fn run_round(store: &Store, changed: &ChangedObjects, due: &mut DueRollbac
         }
     }
     if changed.all {
-        let removals = abandoned(&store.read(), sys::now());
+        let removals = abandoned(&store.read());
         propose_each(store, removals).await?;
     }
     let pause = pause_after_check(&store.read(), cost);

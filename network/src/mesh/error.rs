@@ -72,13 +72,6 @@ pub enum MeshError {
         #[source]
         source: io::Error,
     },
-    /// A packet socket cannot be opened. The mesh opens none, so it never returns this error.
-    #[error("open a packet socket")]
-    PacketSocket {
-        /// The kernel's error.
-        #[source]
-        source: io::Error,
-    },
     /// Test packets cannot be sent.
     #[error("send test packets to the other machines")]
     Probe {

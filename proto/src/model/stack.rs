@@ -114,14 +114,6 @@ impl StackContent {
             && self.revisions.iter().nth_back(1).is_some_and(|it| it.state() == pb::StackState::RolledBack)
     }
 
-    /// Returns the newest revision if its state is "rolled back". This happens only if a manager of
-    /// an older version has rolled back the stack's first deploy, so the stack has no services.
-    /// Rolling back a later deploy adds a new revision, which then becomes the newest one.
-    #[must_use]
-    pub fn undone_deploy(&self) -> Option<&pb::StackRevision> {
-        self.revisions.last().filter(|newest| newest.state() == pb::StackState::RolledBack)
-    }
-
     /// Returns the newest completed revision before the current one.
     #[must_use]
     pub fn rollback_target(&self) -> Option<&pb::StackRevision> {

@@ -41,16 +41,6 @@ fn revision_verdict(progress: &pb::StackProgress, number: u64, has_services: boo
     let find = |number| revisions.iter().find(|revision| revision.number == number);
     let (own, next) = (find(number), find(number + 1));
     let message = own.map_or("", pb::StackRevision::message).to_owned();
-    // Only managers of older versions remove a new stack again.
-    if own.is_some_and(|own| own.state() == StackState::RolledBack) && next.is_none() {
-        if !progress.services.is_empty() {
-            return Verdict::Waiting;
-        }
-        return Verdict::RolledBack(format!(
-            "{message}; the new stack was removed again, except for its volumes; with --no-rollback, its services \
-             and their logs stay"
-        ));
-    }
     if is_removed || !has_services {
         return Verdict::Failed("it was removed in the meantime".to_owned());
     }

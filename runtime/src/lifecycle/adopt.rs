@@ -43,9 +43,6 @@ pub(crate) fn adopt_all(runtime: &Arc<Runtime>) -> Result<(), RuntimeError> {
         }
     }
     let groups = cgroup::children(&devices::all_parents(runtime));
-    if let Err(error) = remove_spares(runtime, &groups) {
-        tracing::warn!(%error, "the spare cgroups or directories of an older version cannot be removed");
-    }
     let data = containers_dir(&runtime.config.data_dir);
     for name in names(&data).into_iter().filter(|name| !json_log_dir::is_in_use(&data.join(name))).chain(groups) {
         let known = ContainerId::new(name.as_str()).is_ok_and(|id| runtime.registry.get(&id).is_ok());
@@ -55,17 +52,6 @@ pub(crate) fn adopt_all(runtime: &Arc<Runtime>) -> Result<(), RuntimeError> {
     }
     report_hung_mounts(runtime);
     Ok(())
-}
-
-/// Removes the empty directories and cgroups that release d8809833 keeps ready for its next
-/// containers. `groups` are the names below the parent cgroups. The spare veth pairs of that
-/// release need no code: only its daemon holds their namespaces, so the kernel deletes them when it
-/// ends.
-fn remove_spares(runtime: &Runtime, groups: &[String]) -> Result<(), RuntimeError> {
-    let names = groups.iter().filter(|name| name.starts_with("skep.spare-"));
-    let spares: Vec<_> = names.flat_map(|name| devices::possible_groups(runtime, name)).collect();
-    let removed = cgroup::remove(&spares).map_err(|source| RuntimeError::Cgroup { source });
-    removed.and(end::remove_dir(&runtime.config.data_dir.join("spares")))
 }
 
 /// Logs the running containers that have a mount whose filesystem does not respond. The daemon does

@@ -9,7 +9,6 @@ use std::{fs, io, iter};
 use parking_lot::Mutex;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use skep_image::Image;
-use skep_network::{DEFAULT_NETWORK, Lease};
 
 use super::endpoints::{self, Connections};
 use super::environment::Environment;
@@ -179,15 +178,12 @@ impl ContainerBuilder<'_> {
         shim_config: &ShimConfig,
         connections: Connections,
     ) -> Result<ContainerRecord, RuntimeError> {
-        let bridge = self.runtime.config.bridge_address;
-        let default = connections.endpoints.iter().find(|endpoint| endpoint.network().id == DEFAULT_NETWORK);
-        let lease = default.map(|own| Lease { address: own.ipv4, prefix: bridge.prefix_len(), gateway: bridge.addr() });
         Ok(ContainerRecord {
             boot_id: self.runtime.boot_id.clone(),
             stop_signal: stop_signal(&spec, image)?,
             image_id: image.id.clone(),
             command: shim_config.command.clone(),
-            lease,
+            lease: None,
             connections,
             confinement: shim_config.options().confinement(),
             created_ms: now_ms(),

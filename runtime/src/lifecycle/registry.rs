@@ -36,8 +36,7 @@ pub(crate) struct ContainerRecord {
     pub(crate) image_id: String,
     pub(crate) command: Vec<String>,
     pub(crate) stop_signal: i32,
-    /// The address on the default network. This field is kept for older Skep versions, which do not
-    /// know `connections`.
+    /// The address of a container of the first release, whose record has no `connections`.
     pub(crate) lease: Option<Lease>,
     /// The networks that the container had when it was created.
     #[serde(default)]

@@ -109,7 +109,7 @@ pub(crate) fn invariant_deploy_applies_its_file(
 /// The services must match the newest revision or wait for their turn, so that no mix of two Compose
 /// files stays. The exception is a service that was rolled back by its own failure action.
 fn invariant_stack_changes_as_a_whole(state: &State, stack: &StackContent) -> Verdict {
-    let newest = stack.revisions.last().filter(|_| stack.undone_deploy().is_none());
+    let newest = stack.revisions.last();
     let specs = newest.map(specs_in).unwrap_or_default();
     let planned = planned_specs(state);
     let matches = |spec: &pb::ServiceSpec| {

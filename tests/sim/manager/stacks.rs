@@ -44,7 +44,7 @@ impl SimManager {
         let mut step = advance(&state, STACK, now, ctx.rng.seed());
         let verdict = check::check_stack_step(&state, &step.changes, &mut ctx.scenarios);
         ctx.record_verdict(verdict);
-        step.cleanup.extend(abandoned(&state, now));
+        step.cleanup.extend(abandoned(&state));
         term.stacks = StackLoopState { step, version: object.meta.version, ..StackLoopState::default() };
         drop(state);
         let at = ctx.now + CHECK_PERIOD;

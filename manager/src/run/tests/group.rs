@@ -119,7 +119,7 @@ pub(super) async fn manager_certificate(host: &TestHost) -> NodeIdentity {
 pub(super) async fn join_host(host: &TestHost) -> TestHost {
     let (dir, listen, identity) = (manager_dir(), free_address(), manager_certificate(host).await);
     let config = config(&dir, listen, identity, vec![host.config.advertise.clone()]);
-    let manager = Manager::join(config.clone()).await.unwrap();
+    let manager = Manager::join(config.clone(), &Default::default()).await.unwrap();
     TestHost { manager: Some(manager), config, _dir: dir }
 }
 
@@ -225,13 +225,13 @@ async fn manager_with_an_unreachable_address_cannot_join() {
     let (dir, listen, identity) = (manager_dir(), free_address(), manager_certificate(&first).await);
     let mut config = config(&dir, listen, identity, vec![first.config.advertise.clone()]);
     config.advertise = free_address().to_string();
-    let error = Manager::join(config.clone()).await.unwrap_err().to_string();
+    let error = Manager::join(config.clone(), &Default::default()).await.unwrap_err().to_string();
     assert!(error.contains("nobody answers at") && error.contains("--advertise-addr"), "{error}");
     assert_eq!(first.manager().group().members.len(), 1, "the group has no other member");
     config.identity = manager_certificate(&first).await;
     config.state_dir = dir.path().join("another");
     config.advertise = first.config.advertise.clone();
-    let error = Manager::join(config).await.unwrap_err().to_string();
+    let error = Manager::join(config, &Default::default()).await.unwrap_err().to_string();
     assert!(error.contains("another machine answers"), "{error}");
     assert_eq!(first.manager().summary().unwrap().managers, 1);
     add_label(&first, "alone").await.unwrap();
@@ -269,7 +269,7 @@ async fn manager_with_a_lost_log_rejoins_with_a_new_raft_id() {
     let error = Manager::open(hosts[removed].config.clone()).await.unwrap_err();
     assert!(error.is_empty(), "{error:?}");
     hosts[removed].config.managers = vec![hosts[other].config.advertise.clone()];
-    hosts[removed].manager = Some(Manager::join(hosts[removed].config.clone()).await.unwrap());
+    hosts[removed].manager = Some(Manager::join(hosts[removed].config.clone(), &Default::default()).await.unwrap());
     wait_for("the removal of the old member", || {
         let leading = hosts.iter().find(|host| host.manager().leads());
         let group = leading.map(|host| host.manager().group()).unwrap_or_default();
@@ -313,7 +313,7 @@ async fn restarted_manager_notices_that_it_was_removed() {
     hosts[removed].stop().await;
     std::fs::remove_dir_all(&hosts[removed].config.state_dir).unwrap();
     hosts[removed].config.managers = vec![hosts[leading].config.advertise.clone()];
-    hosts[removed].manager = Some(Manager::join(hosts[removed].config.clone()).await.unwrap());
+    hosts[removed].manager = Some(Manager::join(hosts[removed].config.clone(), &Default::default()).await.unwrap());
     wait_for("three voters", || hosts[removed].manager().group().voters().count() == 3).await;
     shut_down(hosts).await;
 }

@@ -77,7 +77,7 @@ async fn former_managers_stop_after_a_cluster_recovery() {
     hosts[returning].stop().await;
     Manager::archive_state(&hosts[returning].config).await.unwrap();
     hosts[returning].config.managers = vec![hosts[survivor].config.advertise.clone()];
-    hosts[returning].manager = Some(Manager::join(hosts[returning].config.clone()).await.unwrap());
+    hosts[returning].manager = Some(Manager::join(hosts[returning].config.clone(), &Default::default()).await.unwrap());
     wait_for("the returning manager to have the write", || has_label(&hosts[returning], "alive")).await;
     wait_for("two voters", || hosts[survivor].manager().group().voters().count() == 2).await;
     shut_down(hosts).await;
@@ -118,7 +118,7 @@ async fn recovered_cluster_tells_former_managers_its_new_address() {
     hosts[returning].stop().await;
     Manager::archive_state(&hosts[returning].config).await.unwrap();
     hosts[returning].config.managers = managers;
-    hosts[returning].manager = Some(Manager::join(hosts[returning].config.clone()).await.unwrap());
+    hosts[returning].manager = Some(Manager::join(hosts[returning].config.clone(), &Default::default()).await.unwrap());
     wait_for("the new cluster to forget the returned manager", || former_count(&hosts) == 1).await;
     assert!(!has_label(&hosts[survivor], "former"));
     shut_down(hosts).await;
@@ -172,7 +172,7 @@ async fn manager_does_not_join_a_cluster_with_an_older_epoch() {
     let store = hosts[leading].manager().store();
     let mut claim = store.watch_unproven_epoch();
     tokio::select! {
-        joined = Manager::join(config) => panic!("{joined:?}"),
+        joined = async { Manager::join(config, &Default::default()).await } => panic!("{joined:?}"),
         received = claim.wait_for(|received| received.as_ref().is_some_and(|(reported, _)| *reported == epoch)) => drop(received.unwrap()),
     }
     // The joining manager reports a later epoch, but has no signed proof of it. So the leader does

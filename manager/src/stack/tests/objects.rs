@@ -97,10 +97,10 @@ fn nothing_remains_after_a_stack_is_removed() {
 fn stack_is_deleted_after_docker_removes_its_services() {
     let mut world = world();
     world.deploy(&request(vec![service("web", "v1")]));
-    assert_eq!(abandoned(&world.state, world.now), []);
+    assert_eq!(abandoned(&world.state), []);
     world.remove(world.named("web").id);
     world.run_stack(10);
-    assert!(matches!(abandoned(&world.state, world.now)[..], [Change::RemoveObject { .. }]));
+    assert!(matches!(abandoned(&world.state)[..], [Change::RemoveObject { .. }]));
 }
 
 #[test]

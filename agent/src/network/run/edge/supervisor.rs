@@ -106,7 +106,7 @@ impl NodeNetworks {
             sleep(CHECK_PERIOD).await;
             let Some(config) = self.edge_config().filter(|_| self.edge_faults().is_empty()) else { return };
             let options = Arc::clone(&self.0.edge.state.lock().options);
-            if !self.0.edge.process.apply_with(config, options).await.is_ok_and(|errors| errors.is_empty()) {
+            if !self.0.edge.process.apply(config, options).await.is_ok_and(|errors| errors.is_empty()) {
                 return;
             }
         }
@@ -133,7 +133,7 @@ impl NodeNetworks {
             tasks.remove(&service);
         }
         let (config, options) = (Arc::new(config), Arc::new(options));
-        let applied = edge.process.apply_with(Arc::clone(&config), Arc::clone(&options)).await;
+        let applied = edge.process.apply(Arc::clone(&config), Arc::clone(&options)).await;
         let errors = applied.unwrap_or_else(|error| vec![error]);
         faults.extend(errors.iter().flat_map(|error| faults_of(error, &config)));
         faults.extend(check.faults(&config));
