@@ -316,7 +316,7 @@ fn leader_restarts_all_loops_after_every_interruption() {
     Trial::new("leader", start)
         .given(|world| {
             make_manager(world, 1, NodeRole::Manager);
-            edit_cluster(world, |_| {});
+            edit_cluster(world, |cluster| cluster.spec.declines_automatic_target = true);
             world.create(ServiceSpec { ports: vec![port(80, 0, PublishMode::Ingress)], ..replicated(3) });
         })
         .others(come_back)

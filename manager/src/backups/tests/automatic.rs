@@ -1,5 +1,6 @@
 //! Tests the target that the leader adds, and the host paths that get snapshots.
 
+use skep_proto::model::Moment;
 use skep_proto::model::backup::{HOLDER_FULL, NODES};
 use skep_proto::model::backup_policy::PROJECT_DATA_LABEL;
 
@@ -33,7 +34,8 @@ fn unattended(policy: &str) -> World {
 
 /// Lets each snapshot take `duration` and end with `error`. Returns the minutes in which one begins.
 fn minutes_with_snapshots(world: &mut World, minutes: u32, duration: Duration, error: &str) -> Vec<u32> {
-    let start = world.now;
+    // The hourly snapshot is due at each full hour.
+    let start = Moment(world.now.0.next_multiple_of(3_600_000));
     let mut found = Vec::new();
     for minute in 0..minutes {
         world.now = start + MINUTE * minute;
