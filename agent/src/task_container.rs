@@ -49,8 +49,8 @@ pub(crate) fn runtime_protocol(protocol: Protocol) -> skep_runtime::Protocol {
 
 pub(crate) fn published(port: &PortConfig) -> PublishedPort {
     let protocol = runtime_protocol(port.protocol);
-    let PortConfig { published, target, bind_address: address, .. } = *port;
-    PublishedPort { published, target, protocol, address, ..PublishedPort::default() }
+    let PortConfig { published, target, bind_address: address, is_private, .. } = *port;
+    PublishedPort { published, target, protocol, address, is_private, ..PublishedPort::default() }
 }
 
 /// Converts a published port that this node has allocated. The result is always a host-mode port,
@@ -61,5 +61,8 @@ pub(crate) fn host_port(port: &PublishedPort) -> PortConfig {
         skep_runtime::Protocol::Udp => Protocol::Udp,
         skep_runtime::Protocol::Sctp => Protocol::Sctp,
     };
-    PortConfig::new(protocol, port.target, port.published, PublishMode::Host)
+    PortConfig {
+        is_private: port.is_private,
+        ..PortConfig::new(protocol, port.target, port.published, PublishMode::Host)
+    }
 }

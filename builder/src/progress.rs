@@ -1,5 +1,6 @@
 //! The events that tell the user how far a build is.
 
+use skep_common::mask::{SecretMask, SecretValues};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -7,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::error::Result;
+use crate::error::{BuildError, Result};
 
 /// The time between two reports of a transfer, and the time for which a cancelled build waits for a
 /// client that does not read.
@@ -92,11 +93,20 @@ pub(crate) struct StepReporter {
     step: StepNumber,
     events: mpsc::Sender<BuildEvent>,
     cancel: CancellationToken,
+    /// The name and the error of a step can contain the values of arguments.
+    mask: SecretMask,
 }
 
 impl BuildReporter {
-    pub(crate) fn new(events: mpsc::Sender<BuildEvent>, cancel: CancellationToken) -> Self {
-        Self { last_step: AtomicU32::new(0), model: StepReporter { step: WHOLE_BUILD, events, cancel } }
+    pub(crate) fn new(events: mpsc::Sender<BuildEvent>, cancel: CancellationToken, secrets: &SecretValues) -> Self {
+        let mask = SecretMask::new(secrets);
+        Self { last_step: AtomicU32::new(0), model: StepReporter { step: WHOLE_BUILD, events, cancel, mask } }
+    }
+
+    /// Removes the secrets from the error of the build.
+    pub(crate) fn hide(&self, error: BuildError) -> BuildError {
+        let mask = &self.model.mask;
+        BuildError { message: mask.hide(&error.message), command: error.command.map(|it| mask.hide(&it)), ..error }
     }
 
     /// Sends a warning about the whole build.
@@ -106,7 +116,7 @@ impl BuildReporter {
 
     pub(crate) async fn start(&self, name: &str) -> StepReporter {
         let step = self.last_step.fetch_add(1, Ordering::Relaxed) + 1;
-        self.model.send(BuildEvent::Started { step, name: name.to_owned() }).await;
+        self.model.send(BuildEvent::Started { step, name: self.model.mask.hide(name) }).await;
         StepReporter { step, ..self.model.clone() }
     }
 }
@@ -130,7 +140,7 @@ impl StepReporter {
     }
 
     pub(crate) async fn note(&self, text: String) {
-        self.send(BuildEvent::Note { step: self.step, text }).await;
+        self.send(BuildEvent::Note { step: self.step, text: self.mask.hide(&text) }).await;
     }
 
     pub(crate) fn meter(&self, name: String) -> ByteMeter {
@@ -147,8 +157,11 @@ impl StepReporter {
         match result.as_ref().err().map(|error| error.message.clone()) {
             None => self.succeed(is_cached).await,
             Some(reason) => {
-                let outcome =
-                    if self.cancel.is_cancelled() { StepOutcome::Cancelled } else { StepOutcome::Failed(reason) };
+                let outcome = if self.cancel.is_cancelled() {
+                    StepOutcome::Cancelled
+                } else {
+                    StepOutcome::Failed(self.mask.hide(&reason))
+                };
                 self.send(BuildEvent::Finished { step: self.step, outcome }).await;
             }
         }

@@ -1,5 +1,6 @@
 //! The description of a build.
 
+use skep_common::mask::SecretValues;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::reach::ReachTarget;
@@ -36,6 +37,15 @@ pub struct BuildRequest {
     pub reports_all_instructions: bool,
     /// The command with which the user runs containers, such as `docker`. The default is `skep`.
     pub client_command: Option<String>,
+}
+
+impl BuildRequest {
+    /// Returns the secrets among the arguments.
+    pub(crate) fn secret_arguments(&self) -> SecretValues {
+        let mut secrets = SecretValues::default();
+        self.arguments.iter().for_each(|(name, value)| secrets.add_variable(name, value));
+        secrets
+    }
 }
 
 /// The origin of a context.

@@ -26,6 +26,12 @@ pub(crate) struct RuleFlags {
     /// Require this claim, such as groups=ops; can be repeated, and of one name, one value is enough
     #[arg(long, value_name = "NAME=VALUE", requires = "issuer")]
     claim: Vec<String>,
+    /// Accept this claim as the one that strangers cannot have, although Skep does not know it
+    #[arg(long, value_name = "NAME", requires = "issuer")]
+    trust_claim: Vec<String>,
+    /// Also ask for this scope in a browser, such as groups; can be repeated
+    #[arg(long, value_name = "SCOPE", value_delimiter = ',', requires = "issuer", conflicts_with = "no_browser")]
+    scope: Vec<String>,
     /// Client id at the provider, for logins in a browser [default: skep]
     #[arg(long, value_name = "ID", requires = "issuer")]
     client_id: Option<String>,
@@ -78,6 +84,7 @@ impl RuleFlags {
             name,
             issuer: self.issuer.unwrap_or_default(),
             claims: self.claim,
+            scopes: self.scope,
             audience: self.audience.unwrap_or_default(),
             client_id: if self.no_browser {
                 String::new()
@@ -89,7 +96,8 @@ impl RuleFlags {
             ..Default::default()
         });
         let client_secret = read(self.client_secret_file.as_deref(), "client secret").await?;
-        let request = pb::CreateLoginRuleRequest { rule, rights, valid_for_ms, client_secret };
+        let request =
+            pb::CreateLoginRuleRequest { rule, rights, valid_for_ms, client_secret, trusted_claims: self.trust_claim };
         let rule = daemon.rights().create_login_rule(request).await?.into_inner();
         print(&format!("{}\n", rule.text))?;
         if !is_quiet {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
+use skep_proto::model::confine::UNCONFINED;
 use skep_proto::model::moment::millis;
 use skep_proto::model::{Allowance, ApiRights, ApiRole, Moment};
 use skep_proto::pb;
@@ -57,8 +58,9 @@ pub(crate) struct NewTokenFlags {
     #[arg(long, value_name = "EXCEPTION", value_delimiter = ',')]
     allow: Vec<Allowance>,
     /// Confine all services and builds of the token: they are nobody on the nodes, and reach no port there
-    #[arg(long)]
-    confine: bool,
+    /// (default: true for a deployer)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    confine: Option<bool>,
     /// Let the token expire after this time, such as 90d [default: never]
     #[arg(long, value_name = "DURATION", value_parser = parse_life)]
     expires: Option<Duration>,
@@ -106,9 +108,14 @@ pub(crate) async fn run(daemon: &Daemon, command: TokenCommand) -> anyhow::Resul
 
 async fn create(daemon: &Daemon, flags: NewTokenFlags) -> anyhow::Result<()> {
     let NewTokenFlags { name, role, stack: stacks, allow_exec: exec, mut allow, confine, expires, quiet, rule } = flags;
-    allow.extend(confine.then_some(Allowance::Confined));
-    let rights = Some((&ApiRights { role, stacks, exec, allowed: allow.into_iter().collect() }).into());
-    let request = pb::CreateApiTokenRequest { name, rights, valid_for_ms: expires.map_or(0, millis) };
+    if confine.unwrap_or(role == ApiRole::Deployer) {
+        allow.push(Allowance::Confined);
+    }
+    let mut rights = pb::ApiRights::from(&ApiRights { role, stacks, exec, allowed: allow.into_iter().collect() });
+    if confine == Some(false) {
+        rights.allowed.push(UNCONFINED.to_owned());
+    }
+    let request = pb::CreateApiTokenRequest { name, rights: Some(rights), valid_for_ms: expires.map_or(0, millis) };
     if rule.has_issuer() {
         return rule.create(daemon, request, quiet).await;
     }

@@ -13,6 +13,7 @@ pub mod firewall;
 pub mod kept_volume;
 pub mod kernel;
 pub mod label;
+pub mod mask;
 pub mod name;
 pub mod path;
 pub mod project_volume;

@@ -49,6 +49,9 @@ impl<'a> Fields<'a> {
         let advice = match text::similar(&key.to_ascii_lowercase(), &known).or_else(|| text::similar(key, &known)) {
             Some(meant) => format!("write {meant:?}"),
             None if key.eq_ignore_ascii_case("x-skep") => "move it directly below the name of a service".to_owned(),
+            None if self.own.key == "x-skep" && ["confine", "reach"].contains(&key.as_str()) => {
+                "move it to an \"x-skep\" at the top of the file".to_owned()
+            }
             None if known.len() <= 12 => format!("the keys are {}", known.join(", ")),
             None => "check its indentation, or begin your own keys with \"x-\"".to_owned(),
         };

@@ -1,5 +1,6 @@
 //! Errors and notices about Compose files, each with its file and line.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -67,6 +68,8 @@ pub struct Remarks {
     pub missing: Vec<Remark>,
     /// Whether `missing` contains a required variable (`${NAME:?error}`).
     pub lacks_variable: bool,
+    /// The paths of the env files and of the files of secrets that were read.
+    pub private_files: BTreeSet<String>,
 }
 
 impl Remarks {

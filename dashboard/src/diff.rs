@@ -14,7 +14,11 @@ pub(crate) fn between(old: &pb::SpecRecord, new: &pb::SpecRecord) -> Markup {
     let lines = lines(&old, &new);
     html! {
         code.diff { @for DiffLine { field, is_new, text } in lines.iter().take(LINES_MAX) {
-            @let line = shorten(&format!("{field}: {text}"));
+            @let (name, value) = text.split_once('=').filter(|_| field.ends_with("env")).unwrap_or((text, ""));
+            @let line = html! {
+                (shorten(&format!("{field}: {name}")))
+                @if !value.is_empty() { details { summary { "value" } (shorten(value)) } }
+            };
             @if *is_new { ins.good { "+ " (line) } } @else { del.bad { "− " (line) } }
         } }
         @if lines.is_empty() { p.muted { "No visible field differs." } }

@@ -18,6 +18,8 @@ use maud::Markup;
 use serde::Deserialize;
 use skep_api::link::ApiLink;
 use skep_proto::model::rights::PEER_HEADER;
+use skep_proto::pb::LogOutRequest;
+use skep_proto::pb::rights_client::RightsClient;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::metadata::AsciiMetadataValue;
@@ -275,6 +277,12 @@ async fn log_in_by_form(
 async fn log_out(State(site): State<Arc<Site>>, headers: HeaderMap) {
     if let Some(session) = site.sessions.find(&site.cookie_name(&headers), &headers) {
         session.ended.cancel();
+        if let Some(token) = session.authorization.clone() {
+            let client =
+                UserClient { daemon: ApiLink::Remote(site.daemon.clone()), authorization: Some(token), peer: None };
+            // The session has ended even if the managers do not answer.
+            drop(RightsClient::new(client.channel()).log_out(LogOutRequest {}).await);
+        }
     }
 }
 

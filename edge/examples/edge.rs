@@ -15,6 +15,7 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
     let [_, skep, directory] = &arguments[..] else { return Err("usage: edge SKEP DIRECTORY <CONFIG.json".into()) };
     let config = serde_json::from_str(&io::read_to_string(io::stdin())?)?;
     let edge = Edge::new(Path::new(directory), vec![skep.into(), EDGE_WORD.into()]);
-    let mut problems = tokio::runtime::Builder::new_current_thread().build()?.block_on(edge.apply(config, Default::default()))?;
+    let mut problems =
+        tokio::runtime::Builder::new_current_thread().build()?.block_on(edge.apply(config, Default::default()))?;
     problems.pop().map_or(Ok(ExitCode::SUCCESS), |problem| Err(problem.into()))
 }

@@ -1,12 +1,13 @@
 //! The public methods of this component, which manage networks, endpoints and published ports.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::BorrowedFd;
 
 use ipnet::{IpNet, Ipv4Net};
 use parking_lot::Mutex;
 use skep_common::ContainerId;
-use skep_common::reach::Reach;
+use skep_common::reach::{Reach, ReachTarget};
 
 use super::machine_links::MachineLinks;
 use super::state::NetworkState;
@@ -18,7 +19,7 @@ use crate::ports::Publication;
 use crate::tables::confined::ClosedNodes;
 use crate::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, Lease, MachineNetwork, NetworkError, NetworkSettings,
-    NetworkSpec, PublishedPort, Subnet, bridge, overlap,
+    NetworkSpec, Protocol, PublishedPort, Subnet, bridge, overlap,
 };
 
 /// Names and addresses of the default network on this machine.
@@ -237,6 +238,39 @@ impl Network {
     /// Names the nodes that confined containers cannot reach. The next reconcile or confined container applies it.
     pub fn close_nodes(&self, nodes: ClosedNodes) {
         *self.new_nodes.lock() = Some(nodes);
+    }
+
+    /// Lets these ports of the ingress admit only the nodes and private networks. Call this before they open.
+    ///
+    /// # Errors
+    /// If the kernel refuses a change.
+    pub fn set_private_ingress(&self, ports: BTreeSet<(Protocol, u16)>) -> Result<(), NetworkError> {
+        let mut state = self.state.lock();
+        state.note_nodes(self.new_nodes.lock().take());
+        state.set_private_ingress(ports)
+    }
+
+    /// Returns the TCP connections that confined containers have tried in vain in the last minutes.
+    #[must_use]
+    pub fn refused_connections(&self) -> Vec<(ContainerId, SocketAddr)> {
+        self.state.lock().refused_connections()
+    }
+
+    /// Returns whether the daemon may connect to a target for confined code with these exceptions. The ports of
+    /// routes count as closed, because the connection has the address of this node.
+    #[must_use]
+    pub fn admits_confined(&self, reach: &[ReachTarget], target: SocketAddr) -> bool {
+        let address = target.ip().to_canonical();
+        let opens = |it: &ReachTarget| {
+            IpNet::new(it.address, it.prefix).is_ok_and(|network| network.contains(&address))
+                && it.port.is_none_or(|port| port == target.port())
+        };
+        let mut state = self.state.lock();
+        state.note_nodes(self.new_nodes.lock().take());
+        let is_own = std::net::UdpSocket::bind((address, 0)).is_ok();
+        let is_container =
+            state.endpoints.bridges().iter().flat_map(bridge::Bridge::addresses).any(|it| it.contains(&address));
+        reach.iter().any(opens) || !(is_own || is_container || state.closes(address))
     }
 
     /// Confines a container on the gateway network, until its release. Call this before its interfaces are

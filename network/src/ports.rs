@@ -96,6 +96,12 @@ impl Ports {
         before
     }
 
+    /// Returns the ports that admit only the nodes and private networks.
+    pub(crate) fn private(&self) -> impl Iterator<Item = (Protocol, u16)> {
+        let all = self.by_container.values().flat_map(|publication| &publication.ports);
+        all.filter(|port| port.is_private).map(|port| (port.protocol, port.published))
+    }
+
     /// Returns the address to which the published ports of container `id` are forwarded.
     pub(crate) fn address(&self, id: &ContainerId) -> Option<Ipv4Addr> {
         self.by_container.get(id).map(|publication| publication.address)

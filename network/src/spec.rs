@@ -362,6 +362,9 @@ pub struct PublishedPort {
     /// greater than `published`.
     #[serde(default)]
     pub last_choice: u16,
+    /// Whether the port admits only the nodes and private networks.
+    #[serde(default)]
+    pub is_private: bool,
 }
 
 #[cfg(test)]

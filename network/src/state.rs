@@ -2,6 +2,7 @@
 //! the right order.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 
 use skep_common::ContainerId;
 use skep_common::reach::Reach;
@@ -55,6 +56,8 @@ pub(crate) struct NetworkState {
     has_new_links: bool,
     /// Containers that were started by an earlier daemon. The first reconcile clears this set.
     restored: BTreeSet<ContainerId>,
+    /// The refused connections of the containers that have ended, by hardware address and target.
+    late_refusals: BTreeMap<([u8; 6], SocketAddr), ContainerId>,
 }
 
 impl NetworkState {
@@ -79,6 +82,7 @@ impl NetworkState {
             is_settled: false,
             has_new_links: false,
             restored: BTreeSet::new(),
+            late_refusals: BTreeMap::new(),
         };
         state.update_bridges();
         state
@@ -283,6 +287,11 @@ impl NetworkState {
         // published port still forwards to it.
         let unpublished = self.publish(id, None);
         self.restored.remove(id);
+        if self.confined.contains_key(id) {
+            let is_own = |(mac, _): &([u8; 6], _)| self.endpoints.of(id).iter().any(|it| it.mac == *mac);
+            let own = self.table.refused_connections().into_iter().filter(is_own);
+            self.late_refusals.extend(own.map(|refusal| (refusal, id.clone())));
+        }
         let networks: Vec<String> = self.endpoints.of(id).iter().map(|e| e.network().id.clone()).collect();
         let released: Vec<_> = networks.iter().map(|network| self.release_endpoint(id, network)).collect();
         self.confined.remove(id);
@@ -309,6 +318,22 @@ impl NetworkState {
         nodes.into_iter().for_each(|nodes| self.table.set_closed_nodes(nodes));
     }
 
+    pub(crate) fn set_private_ingress(&mut self, ports: BTreeSet<(Protocol, u16)>) -> Result<(), NetworkError> {
+        self.table.set_private_ingress(ports, &self.ports)
+    }
+
+    pub(crate) fn refused_connections(&mut self) -> Vec<(ContainerId, SocketAddr)> {
+        let owner = |mac| self.confined.keys().find(|id| self.endpoints.of(id).iter().any(|it| it.mac == mac));
+        let refused = self.table.refused_connections();
+        self.late_refusals.retain(|refusal, _| refused.contains(refusal));
+        let named = |it: &([u8; 6], SocketAddr)| Some((self.late_refusals.get(it).or(owner(it.0))?.clone(), it.1));
+        refused.iter().filter_map(named).collect()
+    }
+
+    pub(crate) fn closes(&self, address: IpAddr) -> bool {
+        self.table.closes(address)
+    }
+
     pub(crate) fn remove_all(&mut self) -> Result<(), NetworkError> {
         self.links.finish();
         // First disable forwarding, and then remove the rules that separate the interfaces.
@@ -326,7 +351,12 @@ impl NetworkState {
         let deferred = publication.is_some() && self.restored.contains(id);
         let before = self.ports.set(id, publication.clone());
         let touched: BTreeSet<PortKey> = before.iter().flat_map(port_keys).chain(wanted).collect();
-        let result = if deferred || touched.is_empty() { Ok(()) } else { self.table.update(&self.ports, &touched) };
+        // A private port is closed before it has a backend.
+        let has_private = publication.iter().chain(&before).flat_map(|it| &it.ports).any(|port| port.is_private);
+        let closed = if has_private && !deferred { self.table.repair_private(&self.ports) } else { Ok(()) };
+        let result = closed.and_then(|()| {
+            if deferred || touched.is_empty() { Ok(()) } else { self.table.update(&self.ports, &touched) }
+        });
         if result.is_err() {
             self.ports.set(id, before);
             self.reserved.settle(&touched, &self.ports);

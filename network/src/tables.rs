@@ -51,7 +51,7 @@
 //! backends replaces only one rule, and the count is always correct.
 //!
 //! [`anti_spoofing`] computes the second table, which prevents containers from using each other's
-//! addresses. [`confined`] manages the table for confined containers.
+//! addresses. [`confined`] manages the table for confined containers, and [`private_ports`] that for private ports.
 //!
 //! **IPv6** has its own table with the same chains for the networks, but without published ports.
 //! Published ports lead to IPv4 addresses, and the kernel cannot translate from IPv6 to IPv4. So
@@ -63,6 +63,7 @@ pub(crate) mod confined;
 mod foreign_traffic;
 mod machine_firewall;
 mod port_addresses;
+mod private_ports;
 mod rule;
 mod ruleset;
 mod snapshot;
@@ -87,7 +88,7 @@ use crate::netlink_socket::{Socket, explained, is_missing, is_unsupported};
 use crate::nftables::{IpVersion, ListedChain, TableFamily, TableId, read_chains, read_generation};
 use crate::ports::{PortKey, Ports};
 use crate::sys::Family;
-use crate::{NetworkError, conntrack};
+use crate::{NetworkError, Protocol, conntrack};
 
 /// Manages the tables, and remembers their last known state in the kernel.
 #[derive(Debug, Default)]
@@ -124,6 +125,8 @@ pub(crate) struct Table {
     /// to their own addresses.
     lacks_bridge_filter: bool,
     confined: ConfinedTable,
+    /// `None` until this daemon knows the private ports of the ingress.
+    private_ingress: Option<BTreeSet<(Protocol, u16)>>,
 }
 
 impl Table {
@@ -202,6 +205,7 @@ impl Table {
             || self.query(read_generation)? != self.generation
         {
             self.is_repaired = false;
+            self.repair_private(ports)?;
             self.rebuild(ports)?;
             self.repair_confined(&confined())?;
             self.repair_port_addresses(&port_addresses())?;
@@ -280,12 +284,14 @@ impl Table {
         (self.snapshot, self.legacy_checked) = (None, None);
         self.forgotten.extend(self.interfaces());
         (self.bridges, self.allowed) = Default::default();
-        for family in [TableFamily::Ip, TableFamily::Ip6, TableFamily::Bridge, TableFamily::Inet] {
-            let table = if family == TableFamily::Inet { self.confined_id() } else { self.id(family) };
+        self.private_ingress = None;
+        let main = self.id(TableFamily::Ip);
+        let others = [self.id(TableFamily::Ip6), self.id(TableFamily::Bridge), self.confined_id(), self.private_id()];
+        for (position, table) in [main].into_iter().chain(others).enumerate() {
             match self.replace(&table, Vec::new(), &Chains::new()) {
                 Err(error) if !is_unsupported(&error) => return Err(self.change_error("delete everything", error)),
                 // A kernel without nftables has no rules to remove.
-                Err(_) if family == TableFamily::Ip => return Ok(()),
+                Err(_) if position == 0 => return Ok(()),
                 _ => {}
             }
         }

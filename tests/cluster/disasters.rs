@@ -256,7 +256,7 @@ fn restore_does_not_pass_over_newer_data_in_another_target() {
 }
 
 #[test]
-fn restore_to_an_earlier_time_holds_for_each_volume_of_a_task() {
+fn restore_to_an_earlier_time_holds_for_each_volume_and_revives_no_token() {
     if !can_run() {
         return;
     }
@@ -272,12 +272,20 @@ fn restore_to_an_earlier_time_holds_for_each_volume_of_a_task() {
             save(&old, &old, volume, rows);
         }
     };
+    for name in ["kept", "stolen"] {
+        skep(&old, &format!("token create {name} --role viewer")).ok();
+    }
+    let join_token = skep(&old, "swarm join-token -q worker").ok();
     save_all("good");
     let now = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let limit = now() + 1;
     wait_for("a later second", SOON, || (now() > limit).then_some(()));
+    skep(&old, "token rm stolen").ok();
     save_all("damaged");
     let new = network.machine();
     restore(&new, &format!("{access} --trial --before {limit}")).ok();
+    let tokens = skep(&new, "token ls").ok();
+    assert!(tokens.contains("kept") && !tokens.contains("stolen"), "{tokens}");
+    assert_ne!(skep(&new, "swarm join-token -q worker").ok(), join_token);
     assert_eq!(["rows", "media"].map(|volume| fs::read_to_string(file(&new, volume, "rows")).unwrap()), ["good\n"; 2]);
 }

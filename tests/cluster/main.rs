@@ -36,6 +36,7 @@ mod job_inputs;
 mod jobs;
 mod joining;
 mod keeper;
+mod leaks;
 mod leaving;
 mod locking;
 mod logins;

@@ -307,3 +307,35 @@ fn unencrypted_registry_must_be_allowed_explicitly() {
     assert!(sentence.ends_with(expected), "{sentence}");
     assert!(machine.column(&["image", "ls"], "{{.ID}}").is_empty());
 }
+
+#[test]
+fn confined_stack_needs_its_own_login_for_the_digest_of_a_private_image() {
+    if !can_run_registry() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let registry = Registry::start_with(&network, true);
+    let machine = machine(&network);
+    machine.init();
+    let config = format!(r#"{{"auths": {{"{REGISTRY}": {{"auth": "bWU6aHVudGVyMg=="}}}}}}"#);
+    fs::write(machine.scratch("config.json"), config).expect("write the login");
+    let create = |stack: &str, flags: &str, image: &str| {
+        let line = format!(
+            "service create --name {stack}_web --label com.docker.stack.namespace={stack} --restart-condition none \
+             --container-label skep.confine=true --stop-signal KILL {flags} {image} sleep 1000"
+        );
+        let mut command = machine.skep_command(&line.split_whitespace().collect::<Vec<_>>());
+        command.env("DOCKER_CONFIG", machine.scratch(if flags.is_empty() { "none" } else { "" }));
+        crate::support::CommandResult::of(command.output().expect("run skep"))
+    };
+    create("blog", "--with-registry-auth", &format!("{REGISTRY}/team/box:1")).ok();
+    let pinned = machine.column(&["image", "ls", "--digests"], "{{.Repository}}@{{.Digest}}");
+    let pinned = pinned.iter().find(|name| name.contains("team/box")).expect("the image");
+    for (stack, image) in [("shop", pinned.clone()), ("sly", pinned.replace("team/box", "other"))] {
+        let refusal = create(stack, "", &image).refused(1);
+        assert!(refusal.contains("the image of another stack"), "{refusal}");
+    }
+    create("staging", "--with-registry-auth", pinned).ok();
+    registry.revoke_login(&network);
+    machine.skep(&["service", "restart", "staging_web"]).ok();
+}

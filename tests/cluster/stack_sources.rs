@@ -172,7 +172,7 @@ fn other_stack_gets_no_images(other: &Checkout<'_>) {
     other.write("Dockerfile", "FROM busybox\nADD http://127.0.0.1:1/file /");
     has(&other.skep("build -t website_web .").refused(1), "write blog/NAME");
     has(&other.skep("build --network host .").refused(1), "build in the network of the node");
-    has(&other.skep("build .").refused(1), "a download uses the network of the node");
+    has(&other.skep("build .").refused(1), "this build is confined, so it reaches no port of a node");
 }
 
 fn other_stack_has_its_own_cache(user: &Checkout<'_>, other: &Checkout<'_>) {

@@ -22,7 +22,9 @@ pub(super) fn assert_same_answers(machine: &Machine, release: &str, file: &str) 
         let (command, expected) = question.split_once('\n').unwrap();
         let found = machine.skep_during_election(&words(command)).ok();
         // The leader adds this target at the rise of the level.
-        let is_added = |line: &str| command.starts_with("backup-target ls") && line.starts_with("nodes ") && !expected.contains(line);
+        let is_added = |line: &str| {
+            command.starts_with("backup-target ls") && line.starts_with("nodes ") && !expected.contains(line)
+        };
         let (old, new) = (expected.trim().lines(), found.trim().lines().filter(|line| !is_added(line)));
         let is_same =
             old.clone().count() == new.clone().count() && old.zip(new).all(|(old, new)| is_same_line(old, new));

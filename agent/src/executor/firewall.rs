@@ -69,6 +69,12 @@ impl FirewallRules {
         ))
     }
 
+    /// Returns whether ufw drops what comes out of the tunnel. It lets the test packets pass all the same.
+    pub(super) fn closes_tunnel(&self) -> bool {
+        let is_closed = ["deny", "reject"].iter().any(|it| self.ufw.contains(&format!("Default: {it} (incoming)")));
+        is_closed && !self.ufw.contains("on skep0-wg")
+    }
+
     fn ufw_admits_nodes(&self, port: u16, protocol: &str) -> bool {
         let targets =
             self.ufw.lines().filter_map(|line| line.split_once("ALLOW IN").or_else(|| line.split_once("LIMIT IN")));
@@ -139,6 +145,14 @@ fn has_port_of(word: &str, port: u16, protocol: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tunnel_needs_its_own_rule_in_ufw() {
+        let active = "Status: active\nDefault: deny (incoming), allow (outgoing)\n4789:4790/udp ALLOW IN Anywhere\n";
+        let opened = format!("{active}Anywhere on skep0-wg ALLOW IN Anywhere\n");
+        let closes = |ufw: &str| FirewallRules { ufw: ufw.to_owned(), ..Default::default() }.closes_tunnel();
+        assert_eq!(["Status: inactive\n", active, &opened].map(closes), [false, true, false]);
+    }
 
     fn closed(rules: &FirewallRules) -> Vec<u16> {
         [80, 443, PEER_PORT].into_iter().filter(|port| rules.obstacle(*port).is_some()).collect()

@@ -68,12 +68,17 @@ pub(super) async fn report(
         if now >= next_look && closed_ports.is_empty() {
             next_look = now + FIREWALL_PERIOD;
         }
+        let (paths, passes_tunnel) = networks.dead_paths().await;
+        let firewall = || tokio::task::spawn_blocking(|| FirewallRules::read().closes_tunnel());
+        let has_working_tunnel = passes_tunnel && firewall().await.is_ok_and(|is_closed| !is_closed);
         let report = pb::LoadReport {
             services: loads(&before, &after, now - since, &kills),
             disk: disk_space(runtime).await,
             data_disks: data_disks(inventory, runtime.data_dir()).await,
             machine: meter.read(),
-            paths: networks.dead_paths().await,
+            paths,
+            has_working_tunnel,
+            refused: refused_targets(runtime).await,
             closed_ports,
             lost_address: own_address.filter(|it| !has_address(*it)).map(|it| it.to_string()).unwrap_or_default(),
         };
@@ -95,6 +100,19 @@ async fn closed_ports(networks: &NodeNetworks) -> Vec<u32> {
         .filter(|(role, it)| **role != PortRole::Peer && !it.ip().is_loopback())
         .map(|(_, it)| it.port());
     public.filter(|port| firewall.obstacle(*port).is_some()).map(u32::from).collect()
+}
+
+/// Returns the targets that confined tasks have tried in vain.
+async fn refused_targets(runtime: &Arc<Runtime>) -> Vec<pb::RefusedTarget> {
+    let own = Arc::clone(runtime);
+    let refused = tokio::task::spawn_blocking(move || own.network().refused_connections()).await.unwrap_or_default();
+    let of_task = |(id, target): (_, std::net::SocketAddr)| {
+        Some(pb::RefusedTarget {
+            service: service_id(&runtime.inspect(&id).ok()?)?.to_bytes(),
+            target: target.to_string(),
+        })
+    };
+    refused.into_iter().filter_map(of_task).collect()
 }
 
 /// Returns whether an interface of this machine has the address.

@@ -87,6 +87,7 @@ pub(crate) fn add_options(
         propagation: Propagation::default(),
     });
     spec.mounts.extend(files);
+    spec.log_extras.secret_files = Some(node.files.iter().take(wanted.secrets.len()).cloned().collect());
     spec.relabel.extend(wanted.files().map(|(kind, file)| (clean_path(&file.path(kind)), Relabel::Private)));
     config.health = (wanted.health != model::HealthCheck::default()).then(|| health(&wanted.health));
     let host_ports = order.template.ports.iter().filter(|port| port.mode == model::PublishMode::Host);

@@ -69,6 +69,8 @@ pub struct RuntimeExecutor {
     mover: VolumeMover,
     unstarted: UnstartedTasks,
     signals: StopSignals,
+    /// The images for which the registry has accepted the login of a service.
+    proven_images: parking_lot::Mutex<std::collections::BTreeSet<(skep_proto::model::ServiceId, String)>>,
     history: Option<Arc<NodeHistory>>,
 }
 
@@ -92,6 +94,7 @@ impl RuntimeExecutor {
             containers,
             runtime,
             registries,
+            proven_images: Default::default(),
             receiver,
             exchange,
             hostname,
@@ -330,6 +333,7 @@ impl Executor for RuntimeExecutor {
 
     async fn fetch_image(&self, order: &TaskOrder) -> Result<(), ExecError> {
         let container = &order.template.spec.container;
+        self.prove_access(order).await?;
         self.fetch_one_image(order.task, container).await?;
         for mount in container.mounts.iter().filter(|mount| mount.kind == MountKind::Image) {
             let mounted = ContainerSpec { image: mount.source.clone(), ..ContainerSpec::default() };

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::network::NodeNetworks;
 use parking_lot::Mutex;
+use skep_common::mask::SecretMask;
 use skep_engine::container::{ContainerConfig, ContainerState, Containers, HealthState, HealthStatus};
 use skep_proto::chain::chain;
 use skep_proto::model::redact::without_secrets;
@@ -310,26 +311,27 @@ impl Supervisor {
         let program = command.first().cloned().unwrap_or_default();
         let [user, workdir] = [user, dir].map(|text| Some(text).filter(|text| !text.is_empty()));
         let id = container_id(self.containers.runtime(), task);
-        let variables = [self.variables(id.as_str()), env.clone()].concat();
+        let mut container = self.spec(id.as_str());
+        container.env.extend_from_slice(&env);
         let spec = ExecSpec { command, env, user, workdir, privileged, ..ExecSpec::default() };
         match self.containers.run_command(id.as_str(), spec, limit).await {
             Ok((Some(0), _)) => Ok(()),
-            Ok((Some(code), output)) => Err(with_output(format!("{program} exited with {code}"), &output, &variables)),
+            Ok((Some(code), output)) => Err(with_output(format!("{program} exited with {code}"), &output, &container)),
             Ok((None, _)) => Err(format!("{program} did not end in time")),
             Err(error) => Err(chain(&error).to_string()),
         }
     }
 
     /// Returns the variables of a container, as `NAME=VALUE`.
-    pub(super) fn variables(&self, container: &str) -> Vec<String> {
-        self.containers.get(container).map(|details| details.config.spec.env.clone()).unwrap_or_default()
+    pub(super) fn spec(&self, container: &str) -> skep_runtime::ContainerSpec {
+        self.containers.get(container).map(|details| details.config.spec.clone()).unwrap_or_default()
     }
 
     /// Returns the error message for an unhealthy task. The message has the same prefix as Docker's.
     fn unhealthy(&self, task: TaskId, health: &HealthState) -> String {
         let text = format!("unhealthy container: the health check failed {} times in a row", health.failing_streak);
-        let variables = self.variables(container_id(self.containers.runtime(), task).as_str());
-        with_output(text, health.log.last().map_or("", |result| &result.output), &variables)
+        let container = self.spec(container_id(self.containers.runtime(), task).as_str());
+        with_output(text, health.log.last().map_or("", |result| &result.output), &container)
     }
 
     async fn follow_files(&self, task: TaskId) -> Infallible {
@@ -408,9 +410,10 @@ fn find_source(containers: &Containers, source: &str, may_create: bool) -> Resul
 const SLOW_START: &str = "if the program needs longer to start, raise start_period (--health-start-period); if the check \
                           does not fit it, write `healthcheck: {disable: true}` (--no-healthcheck)";
 
-/// Appends the last line of a command's output to `text`, without the values of its variables.
-pub(super) fn with_output(text: String, output: &str, variables: &[String]) -> String {
-    match without_secrets(output, variables).lines().map(str::trim).rfind(|line| !line.is_empty()) {
+/// Appends the last line of a command's output to `text`, without the secrets and variables of its container.
+pub(super) fn with_output(text: String, output: &str, container: &skep_runtime::ContainerSpec) -> String {
+    let mask = SecretMask::new(&container.secret_values().unwrap_or_default());
+    match mask.hide(&without_secrets(output, &container.env)).lines().map(str::trim).rfind(|line| !line.is_empty()) {
         Some(line) => format!("{text}: {}", line.chars().take(OUTPUT_SHOWN).collect::<String>()),
         None => text,
     }

@@ -131,6 +131,15 @@ impl NetworkView {
         self.networks.get(&network)?.object.spec.content.network()
     }
 
+    pub(super) fn tunnel_use(&self) -> pb::TunnelUse {
+        self.data_path.as_ref().map(pb::DataPath::tunnel_use).unwrap_or_default()
+    }
+
+    /// Returns whether the packets of a network use the tunnel.
+    pub(super) fn is_encrypted(&self, network: ObjectId) -> bool {
+        self.tunnel_use() == pb::TunnelUse::All || self.content(network).is_some_and(NetworkContent::is_encrypted)
+    }
+
     /// Describes a network to the runtime. The result has an MTU only if the user has set the MTU.
     pub(super) fn network_spec(&self, network: ObjectId) -> Option<NetworkSpec> {
         let content = self.content(network)?;

@@ -40,6 +40,8 @@ pub(super) enum TrafficSetting {
         owner: String,
         records: Vec<NameRecord>,
     },
+    /// The ports of the ingress that admit only the nodes and private networks.
+    PrivatePorts(BTreeSet<(Protocol, u16)>),
     Port((Protocol, u16), Option<IngressPort>),
     HostPort((Protocol, u16), Option<HostPort>),
 }
@@ -49,7 +51,9 @@ pub(super) enum TrafficSetting {
 pub(super) struct GivenSettings {
     data_path: Option<pb::DataPath>,
     peer_port: Option<u16>,
-    networks: BTreeSet<ObjectId>,
+    /// The networks, each with whether it is encrypted.
+    networks: BTreeMap<ObjectId, bool>,
+    private_ports: Option<BTreeSet<(Protocol, u16)>>,
     /// The networks that the runtime failed to create and that must be retried.
     pub(super) failed: BTreeSet<ObjectId>,
     /// The zones in which each service has records.
@@ -62,13 +66,14 @@ impl GivenSettings {
     /// Converts all pending view changes into runtime settings. Also records these settings, so
     /// that they can be removed later.
     pub(super) fn catch_up(&mut self, view: &mut NetworkView, local: &LocalTasks) -> Vec<TrafficSetting> {
-        let (changed, view) = (view.take_changed(), &*view);
+        let (mut changed, view) = (view.take_changed(), &*view);
         let mut settings = Vec::new();
         if view.data_path != self.data_path {
             settings.extend(view.data_path.as_ref().and_then(local_peer).map(TrafficSetting::Local));
             let vni = view.data_path.as_ref().map(|own| own.ingress_vni).filter(|vni| *vni != 0);
             settings.extend(vni.map(TrafficSetting::IngressVni));
             self.data_path.clone_from(&view.data_path);
+            changed.networks.extend(self.networks.keys());
         }
         let peer_port = (!view.http_ports.is_empty()).then_some(PEER_PORT);
         if std::mem::replace(&mut self.peer_port, peer_port) != peer_port {
@@ -91,6 +96,13 @@ impl GivenSettings {
         }));
         for &(network, service) in &changed.services {
             settings.extend(self.names((network, service), view.zones(network, service)));
+        }
+        if self.private_ports.is_none() || !changed.ports.is_empty() {
+            let private = view.ports.values().flatten().filter(|port| port.is_private);
+            let private: BTreeSet<_> = private.map(|port| (port.protocol, port.published)).collect();
+            if self.private_ports.replace(private.clone()).as_ref() != Some(&private) {
+                settings.push(TrafficSetting::PrivatePorts(private));
+            }
         }
         settings.extend(self.ports(view, local, &changed.ports));
         if changed.has_host_ports {
@@ -116,7 +128,8 @@ impl GivenSettings {
     pub(super) fn into_removals(mut self) -> Vec<TrafficSetting> {
         let keys: Vec<_> = self.zones.keys().copied().collect();
         let mut settings: Vec<_> = keys.into_iter().flat_map(|key| self.names(key, Vec::new())).collect();
-        settings.extend(self.networks.iter().map(|id| TrafficSetting::NetworkLeft(id.to_string())));
+        settings.extend(self.networks.keys().map(|id| TrafficSetting::NetworkLeft(id.to_string())));
+        settings.push(TrafficSetting::PrivatePorts(BTreeSet::new()));
         settings
     }
 
@@ -130,15 +143,16 @@ impl GivenSettings {
     }
 
     /// Returns the runtime setting that adds or removes a network, or retries a failed creation.
-    /// Returns `None` if there is nothing to do. An existing network never needs an update.
+    /// Returns `None` if there is nothing to do. Only the encryption of an existing network can change.
     fn network(&mut self, view: &NetworkView, id: ObjectId) -> Option<TrafficSetting> {
         let has_failed = self.failed.remove(&id);
         let Some((content, spec)) = view.content(id).zip(view.network_spec(id)) else {
-            return self.networks.remove(&id).then(|| TrafficSetting::NetworkLeft(id.to_string()));
+            return self.networks.remove(&id).map(|_| TrafficSetting::NetworkLeft(id.to_string()));
         };
-        let overlay =
-            Overlay { vni: content.vni, bridge: spec.bridge(), is_encrypted: content.is_encrypted(), mtu: spec.mtu };
-        (self.networks.insert(id) || has_failed).then(|| TrafficSetting::Network(Box::new(spec), overlay))
+        let is_encrypted = view.is_encrypted(id);
+        let overlay = Overlay { vni: content.vni, bridge: spec.bridge(), is_encrypted, mtu: spec.mtu };
+        let is_new = self.networks.insert(id, is_encrypted) != Some(is_encrypted);
+        (is_new || has_failed).then(|| TrafficSetting::Network(Box::new(spec), overlay))
     }
 
     /// Returns a setting for each current or former published port of `services`. The services are
@@ -160,11 +174,17 @@ impl GivenSettings {
 pub(super) fn local_peer(own: &pb::DataPath) -> Option<LocalPeer> {
     let (number, port) = (own.number.try_into().ok()?, own.port.try_into().ok()?);
     let mut ingress = IngressNetwork { mtu: Some(own.ingress_mtu).filter(|mtu| *mtu != 0), ..IngressNetwork::RESERVED };
-    ingress.is_encrypted = own.ingress_encrypted;
+    ingress.is_encrypted = own.ingress_encrypted || own.tunnel_use() == pb::TunnelUse::All;
     if !own.ingress_subnet.is_empty() {
         (ingress.subnet, ingress.gateway) = (own.ingress_subnet.parse().ok()?, own.ingress_gateway.parse().ok()?);
     }
-    Some(LocalPeer { number, address: own.address.parse().ok()?, port, ingress })
+    Some(LocalPeer {
+        number,
+        address: own.address.parse().ok()?,
+        port,
+        ingress,
+        tests_tunnel: own.tunnel_use() == pb::TunnelUse::Tested,
+    })
 }
 
 fn peer(peer: &pb::NetworkPeer) -> Option<Peer> {
@@ -220,6 +240,7 @@ mod tests {
             ..Default::default()
         };
         let (mut view, mut given, local) = (NetworkView::default(), GivenSettings::default(), LocalTasks::new());
+        given.catch_up(&mut view, &local);
         receive(&mut view, Change::Network(network));
         assert!(matches!(given.catch_up(&mut view, &local)[..], [TrafficSetting::Network(..)]));
         given.failed.insert(NETWORK);

@@ -67,7 +67,7 @@ struct FolderOrigin {
 /// If a build would refuse the folder.
 pub async fn folder_archive(folder: Box<dyn ClientFolder>, dir: &Path, images: ImageStore) -> Result<Vec<u8>> {
     let (events, _) = mpsc::channel(1);
-    let reporter = BuildReporter::new(events, CancellationToken::new()).start("").await;
+    let reporter = BuildReporter::new(events, CancellationToken::new(), &Default::default()).start("").await;
     let files = transfer(&BuildCache::open(dir, images), folder, FolderOrigin::default(), &reporter).await?;
     let mut archive = Vec::new();
     write_archive(&files.tree.walk(Path::new(""), |_| true)?, &mut archive)?;

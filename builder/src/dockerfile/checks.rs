@@ -64,7 +64,8 @@ impl CheckSettings {
 
 /// The checks of one Dockerfile, and their results.
 #[derive(Default)]
-pub(crate) struct Checks {
+#[expect(missing_debug_implementations, reason = "its patterns have none")]
+pub struct Checks {
     pub(super) settings: CheckSettings,
     /// The settings in the comments above instructions, by the first line of the instruction.
     pub(super) local: BTreeMap<usize, CheckSettings>,

@@ -19,7 +19,7 @@ mod style;
 mod words;
 
 pub use checks::CheckWarning;
-pub(crate) use checks::Checks;
+pub use checks::Checks;
 pub use error::{DockerfileError, LineRange};
 pub use file::Dockerfile;
 pub(crate) use file::{StageText, parse_trigger};

@@ -47,11 +47,20 @@ impl Build {
         events: mpsc::Sender<BuildEvent>,
         cancel: CancellationToken,
     ) -> Arc<Self> {
-        let reporter = BuildReporter::new(events, cancel.clone());
+        let reporter = BuildReporter::new(events, cancel.clone(), &request.secret_arguments());
         Arc::new(Self { host, request, client, reporter, cancel, started_ns: now_ns() })
     }
 
+    /// Returns the targets that the build may reach, if it is confined.
+    pub(super) fn reach(&self) -> Option<Vec<skep_common::reach::ReachTarget>> {
+        self.client.limits().and_then(|limits| limits.confined()).or_else(|| self.request.sandbox.confined.clone())
+    }
+
     pub(crate) async fn execute(self: Arc<Self>) -> Result<BuiltImage> {
+        Box::pin(Arc::clone(&self).execute_stages()).await.map_err(|error| self.reporter.hide(error))
+    }
+
+    async fn execute_stages(self: Arc<Self>) -> Result<BuiltImage> {
         let mut planned = Box::pin(self.plan(false)).await?;
         // The classic builder shows the rules only if they are binding.
         if planned.has_binding_rules || !self.request.reports_all_instructions {

@@ -12,18 +12,24 @@ use crate::context::ContextFiles;
 use crate::error::{BuildError, Result};
 use crate::files::{FileKind, FileTree, HashWriter};
 use crate::plan::MountAccess;
-use crate::remote::{Checkout, Download, GitAccess, GitSource, LoginSecret, checkout, download_as, web_secrets};
+use crate::remote::{Checkout, Download, GitAccess, GitSource, LoginSecret, checkout, download, web_secrets};
+use skep_image::registry::{AdmittedTargets, WebAccess};
 
 impl Build {
     /// Downloads `url` into the file `to`.
     pub(super) async fn download(&self, url: &str, checksum: Option<&str>, to: &Path) -> Result<Download> {
-        self.check_download()?;
-        download_as(self.login(web_secrets(url)).await?, url, checksum, to).await.map_err(BuildError::failed_to)
+        let is_limited = self.client.limits().is_some_and(|limits| !limits.allows_host_network());
+        let admitted = self.reach().or(is_limited.then(Vec::new)).map(|reach| {
+            let runtime = Arc::clone(&self.host.runtime);
+            AdmittedTargets::new(move |target| runtime.network().admits_confined(&reach, target))
+        });
+        let access = WebAccess { authorization: self.login(web_secrets(url)).await?, admitted };
+        download(url, access, checksum, to).await.map_err(BuildError::failed_to)
     }
 
     /// Fetches a git repository with the client's SSH agent or token.
     pub(super) async fn checkout(&self, repository: &GitSource) -> Result<ContextFiles> {
-        self.check_download()?;
+        self.check_git()?;
         let mut access = GitAccess { header: self.login(repository.secrets()).await?, ..GitAccess::default() };
         let mut secrets = SecretFiles::new(self.host.runtime.run_dir());
         if repository.uses_ssh() && self.client.has_ssh_agent("default").await {

@@ -1,5 +1,6 @@
 //! Prepares the mounts of a `RUN`, and keeps their mount points out of its layer.
 
+use skep_common::mask::SecretValues;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,6 +17,9 @@ use crate::files::{FileTree, Selection, pipe_archive, resolve, restore_times};
 use crate::pattern::PathFilter;
 use crate::plan::{FileSource, MountAccess, RunMount, RunStep};
 
+/// The output also hides a mounted secret of this size, which is below that of other secrets.
+const SHORT_SECRET_BYTES_MIN: usize = 4;
+
 /// The name of the mounted file or directory in its [`Folder`].
 pub(super) const MOUNTED: &str = "mount";
 
@@ -25,7 +29,7 @@ pub(super) struct StepMounts {
     pub(super) relabel: BTreeMap<String, Relabel>,
     /// The secrets that are variables.
     pub(super) env: Vec<String>,
-    pub(super) secret_values: Vec<Vec<u8>>,
+    pub(super) secret_values: SecretValues,
     pub(super) caches: Vec<CacheMount>,
     secrets: SecretFiles,
     folders: Vec<Folder>,
@@ -88,7 +92,7 @@ impl ActiveStep {
             mounts: Vec::new(),
             relabel: BTreeMap::new(),
             env: Vec::new(),
-            secret_values: Vec::new(),
+            secret_values: self.build.request.secret_arguments(),
             caches: Vec::new(),
             secrets: SecretFiles::new(self.build.host.runtime.run_dir()),
             folders: Vec::new(),
@@ -146,7 +150,10 @@ impl ActiveStep {
                         text.ok_or_else(|| BuildError::failed(format!("secret {id} is not text; mount it as a file")))?;
                     mounts.env.push(format!("{name}={text}"));
                 }
-                mounts.secret_values.push(value);
+                mounts.secret_values.add(&value);
+                if value.trim_ascii().len() >= SHORT_SECRET_BYTES_MIN {
+                    mounts.secret_values.add_exactly(value.trim_ascii());
+                }
             }
             RunMount::Ssh { id, target, required, access } => {
                 if !client.has_ssh_agent(&id).await {

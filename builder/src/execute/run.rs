@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde_json::json;
+use skep_common::mask::SecretMask;
 use skep_image::oci::{Document, Platform};
 use skep_image::{DraftImage, HeldLayer, LayerFiles};
 use skep_runtime::container::{LogTarget, NetworkMode, NodeIsolation, StreamSelection};
@@ -82,8 +83,7 @@ impl ActiveStep {
     }
 
     fn isolation(&self, id: &ContainerId) -> Option<NodeIsolation> {
-        let forced = self.build.client.limits().and_then(|limits| limits.confined());
-        let reach = forced.or_else(|| self.build.request.sandbox.confined.clone())?;
+        let reach = self.build.reach()?;
         // A step mounts only its secrets from the run directory.
         let own_files = Some(self.build.host.runtime.run_dir().to_owned());
         Some(NodeIsolation { reach, is_sealed: false, id_owner: Some(format!("build {id}")), own_files })
@@ -139,8 +139,11 @@ impl ActiveStep {
             Err(RuntimeError::Execute { code, reason, .. }) => (code, Some(reason)),
             started => {
                 started.map_err(runtime_error)?;
-                let stdout = forward_output(streams.stdout, false, &mounts.secret_values, &self.reporter);
-                let stderr = forward_output(streams.stderr, true, &mounts.secret_values, &self.reporter);
+                let mut secrets = mounts.secret_values.clone();
+                secrets.add_variables(&run.env);
+                let mask = SecretMask::new(&secrets);
+                let stdout = forward_output(streams.stdout, false, &mask, &self.reporter);
+                let stderr = forward_output(streams.stderr, true, &mask, &self.reporter);
                 let ending = async { tokio::join!(runtime.wait(id), stdout, stderr) };
                 let (exit, stdout, stderr) = unless_cancelled(&self.build.cancel, ending).await?;
                 has_refusal = stdout.unwrap_or(false) || stderr.unwrap_or(false);

@@ -58,12 +58,12 @@ impl Build {
         .await
     }
 
-    pub(super) fn check_download(&self) -> Result<()> {
+    pub(super) fn check_git(&self) -> Result<()> {
         if self.client.limits().is_none_or(|limits| limits.allows_host_network()) {
             return Ok(());
         }
         Err(BuildError::invalid(
-            "a download uses the network of the node, which needs a token with --allow host-namespaces; download with RUN",
+            "git would use the network of the node; clone the repository in a RUN, or ADD the URL of an archive",
         ))
     }
 

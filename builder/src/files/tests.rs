@@ -53,7 +53,8 @@ fn shown(changes: Changes<'_>) -> String {
 /// Returns the layer of `COPY` with these arguments.
 fn copy(arguments: &str) -> Result<String> {
     let file = Dockerfile::parse(format!("FROM scratch\nCOPY {arguments}").as_bytes()).unwrap();
-    let Ok(Planned::Ready(plan)) = plan(&file, &PlanOptions::default(), &BaseConfigs::new(), &Default::default()) else {
+    let Ok(Planned::Ready(plan)) = plan(&file, &PlanOptions::default(), &BaseConfigs::new(), &Default::default())
+    else {
         panic!("{arguments}")
     };
     let StepAction::Copy(step) = &plan.target().steps[0].action else { panic!("{arguments}") };

@@ -19,7 +19,7 @@ const DEPTH_MAX: usize = 256;
 ///
 /// # Errors
 /// If an instruction of a needed stage is invalid, or if stages need each other.
-pub(crate) fn plan(
+pub fn plan(
     file: &Dockerfile,
     options: &PlanOptions,
     configs: &BaseConfigs,

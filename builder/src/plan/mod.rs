@@ -24,7 +24,6 @@ mod stage;
 mod tests;
 
 pub use graph::plan;
-pub(crate) use graph::plan;
 pub use image::{BuiltLayer, ImageDraft};
 pub use mode::ModeChange;
 pub use model::{

@@ -269,15 +269,13 @@ impl BuildPlan {
     }
 
     /// Returns the relative paths and wildcards that steps read in `source`, or `None` if no step
-    /// reads it. An empty list stands for all files.
+    /// reads it. `.` stands for all files.
     #[must_use]
     pub fn paths_in(&self, source: &FileSource) -> Option<Vec<String>> {
         let reads = self.stages.iter().flat_map(|stage| &stage.steps).flat_map(|step| step.action.reads());
         let paths: BTreeSet<_> = reads.filter(|(from, _)| *from == source).map(|(_, path)| path).collect();
-        match *paths.first()? {
-            "/" => Some(Vec::new()),
-            _ => Some(paths.iter().map(|path| path[1..].to_owned()).collect()),
-        }
+        let relative = |path: &&str| if *path == "/" { ".".to_owned() } else { path[1..].to_owned() };
+        (!paths.is_empty()).then(|| paths.iter().map(relative).collect())
     }
 }
 

@@ -147,7 +147,7 @@ fn copies_get_their_sources_and_destination() {
     ]);
     let paths = |text| planned(text).paths_in(&FileSource::Context).map(|paths| paths.join(" "));
     assert_eq!(paths("COPY --parents a* c/**/d /\nRUN --mount=src=b,dst=b x").unwrap(), "a* b c");
-    assert_eq!((paths("COPY a . /"), paths("COPY --from=base a /")), (Some(String::new()), None));
+    assert_eq!((paths("COPY a . /"), paths("COPY --from=base a /")), (Some(". a".to_owned()), None));
 }
 
 #[test]

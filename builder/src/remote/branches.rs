@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use percent_encoding::percent_decode_str;
 use ring::digest::{Context, SHA256};
-use skep_image::registry::WebFile;
+use skep_image::registry::{WebAccess, WebFile};
 
 use super::git::GitFolder;
 use super::login::{git_header, user_header};
@@ -129,7 +129,8 @@ impl FollowedRemote {
     pub async fn advertisement_hash(&self) -> Option<Vec<u8>> {
         let base = Some(self.url.trim_end_matches('/')).filter(|url| is_web_url(url))?;
         let url = format!("{base}/info/refs?service=git-upload-pack");
-        let mut response = WebFile::open(&url, self.access.header.as_deref()).await.ok()?;
+        let mut response =
+            WebFile::open(&url, WebAccess { authorization: self.access.header.clone(), admitted: None }).await.ok()?;
         let (mut hash, mut size) = (Context::new(&SHA256), 0);
         while let Some(bytes) = response.read().await.ok()? {
             hash.update(&bytes);

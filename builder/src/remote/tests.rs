@@ -45,14 +45,19 @@ async fn download_is_complete_or_fails() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("a"), "text").unwrap();
     let (url, to) = (serve(dir.path()).await, dir.path().join("copy"));
-    let file = download(&format!("{url}/to//a"), Some(&Digest::of(b"text").to_string()), &to).await.unwrap();
+    let file = download(&format!("{url}/to//a"), Default::default(), Some(&Digest::of(b"text").to_string()), &to)
+        .await
+        .unwrap();
     assert_eq!((file.size, file.modified_seconds, fs::read(&to).unwrap()), (4, Some(60), b"text".to_vec()));
 
     let elsewhere = format!("to/{}/a", address::take_login(&serve(dir.path()).await).0);
     let empty = Digest::of(b"").to_string();
     for (path, reason) in [("a", "checksum"), ("b", "404"), ("cut", "body"), ("to/", "redirects"), (&elsewhere, "403")]
     {
-        assert_reason(&download(&format!("{url}/{path}"), Some(&empty), &to).await.unwrap_err(), reason);
+        assert_reason(
+            &download(&format!("{url}/{path}"), Default::default(), Some(&empty), &to).await.unwrap_err(),
+            reason,
+        );
     }
 }
 
@@ -109,7 +114,7 @@ async fn download_undoes_only_the_compression_of_the_transport() {
     assert!(std::process::Command::new("sh").args(["-ec", script]).current_dir(&dir).status().unwrap().success());
     let url = serve(dir.path()).await;
     for (name, original) in [("a.js", Some("a")), ("a.gz", Some("a.gz")), ("cut.js", None)] {
-        let file = download(&format!("{url}/{name}"), None, &dir.path().join("copy")).await;
+        let file = download(&format!("{url}/{name}"), Default::default(), None, &dir.path().join("copy")).await;
         let expected = original.map(|name| Digest::of(&fs::read(dir.path().join(name)).unwrap()));
         assert_eq!(file.ok().map(|file| file.digest), expected, "{name}");
     }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use ring::digest::{Context, SHA256, SHA512};
 use skep_image::Digest;
-use skep_image::registry::WebFile;
+use skep_image::registry::{WebAccess, WebFile};
 use tokio::io::{AsyncWriteExt, BufWriter};
 
 use super::RemoteError;
@@ -22,28 +22,23 @@ pub struct Download {
     pub modified_seconds: Option<i64>,
 }
 
-/// Downloads `url` into the file `to`.
+/// Downloads `url` into the file `to`. The authorization of `access` replaces the login in the URL.
 ///
 /// # Errors
 /// If the download fails, or if the content has another digest than `checksum`.
-pub async fn download(url: &str, checksum: Option<&str>, to: &Path) -> Result<Download, RemoteError> {
-    download_as(None, url, checksum, to).await
-}
-
-/// Like [`download`], with a value of `Authorization` that replaces the login in the URL.
-pub(crate) async fn download_as(
-    header: Option<String>,
+pub(crate) async fn download(
     url: &str,
+    access: WebAccess,
     checksum: Option<&str>,
     to: &Path,
 ) -> Result<Download, RemoteError> {
     let (url, login) = take_login(url);
-    let result = save(&url, header.or(login).as_deref(), checksum, to).await;
+    let result = save(&url, WebAccess { authorization: access.authorization.or(login), ..access }, checksum, to).await;
     result.map_err(|source| RemoteError::Download { url, source })
 }
 
-async fn save(url: &str, login: Option<&str>, checksum: Option<&str>, to: &Path) -> io::Result<Download> {
-    let mut response = WebFile::open(url, login).await?;
+async fn save(url: &str, access: WebAccess, checksum: Option<&str>, to: &Path) -> io::Result<Download> {
+    let mut response = WebFile::open(url, access).await?;
     let file = tokio::fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(to).await?;
     let is_sha512 = checksum.is_some_and(|it| it.starts_with("sha512:"));
     let (prefix, algorithm) = if is_sha512 { ("sha512:", &SHA512) } else { ("sha256:", &SHA256) };

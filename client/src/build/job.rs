@@ -37,6 +37,7 @@ pub(crate) struct BuildJob {
     pub(crate) pull: bool,
     pub(crate) contexts: BTreeMap<String, String>,
     pub(crate) secrets: BTreeMap<String, SecretSource>,
+    pub(crate) private_files: super::PrivateFiles,
     pub(crate) ssh: Vec<String>,
     pub(crate) extra_hosts: Vec<String>,
     pub(crate) shm_size: Option<u64>,

@@ -12,10 +12,12 @@ mod agent;
 mod command;
 mod flags;
 mod job;
+mod private_files;
 mod progress;
 mod session;
 
 pub(crate) use command::{BuilderCommand, manage, run};
 pub(crate) use flags::{BuildFlags, parse_secret};
 pub(crate) use job::{BuildJob, SecretSource, build};
+pub(crate) use private_files::PrivateFiles;
 pub(crate) use session::read_secret;

@@ -23,6 +23,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tonic::Status;
 
+use super::PrivateFiles;
 use super::agent::SshAgent;
 use super::job::{BuildJob, FileOutput, SecretSource};
 use super::progress::BuildProgress;
@@ -36,6 +37,7 @@ use crate::output::prompt;
 /// The things that the daemon may use.
 pub(super) struct BuildSession {
     folders: BTreeMap<String, PathBuf>,
+    private_files: PrivateFiles,
     offers_stdin: bool,
     secrets: BTreeMap<String, Vec<u8>>,
     agents: BTreeMap<String, SshAgent>,
@@ -48,6 +50,7 @@ impl BuildSession {
         let secrets = job.secrets.iter().map(|(id, source)| Ok((id.clone(), read_secret(id, source)?)));
         Ok(Self {
             folders,
+            private_files: job.private_files.clone(),
             offers_stdin: job.context == "-",
             secrets: secrets.collect::<anyhow::Result<_>>()?,
             agents: job.ssh.iter().map(|text| SshAgent::open(text)).collect::<anyhow::Result<_>>()?,
@@ -97,7 +100,7 @@ impl BuildSession {
             calls::READ_FOLDER => {
                 let query = calls::folder_query(&head);
                 let root = self.folders.get(&query.name).ok_or_else(unknown)?.clone();
-                send_files(rpc, blocking(move || list(root, &query)).await?).await.map(drop)
+                send_files(rpc, blocking(move || list(root, &query, &self.private_files)).await?).await.map(drop)
             }
             calls::READ_UPLOAD if self.offers_stdin => rpc.output.send_all(tokio::io::stdin()).await,
             calls::READ_SECRET => {
@@ -149,12 +152,14 @@ pub(crate) fn read_secret(id: &str, source: &SecretSource) -> anyhow::Result<Vec
     }
 }
 
-fn list(root: PathBuf, query: &FolderQuery) -> anyhow::Result<Vec<(FolderEntry, PathBuf)>> {
+fn list(root: PathBuf, query: &FolderQuery, private: &PrivateFiles) -> anyhow::Result<Vec<(FolderEntry, PathBuf)>> {
     let with_path = |entry: FolderEntry| {
         let path = root.join(OsStr::from_bytes(&entry.path));
         (entry, path)
     };
-    Ok(list_folder(&root, query)?.into_iter().map(with_path).collect())
+    let mut entries = list_folder(&root, query)?;
+    private.withhold(&root, query, &mut entries);
+    Ok(entries.into_iter().map(with_path).collect())
 }
 
 fn login(host: &str) -> anyhow::Result<CredentialsResponse> {

@@ -48,7 +48,10 @@ pub(super) async fn get_code(page: &pb::LoginPage) -> anyhow::Result<pb::LoginCo
     ensure!(fields.get("iss").is_none_or(|it| *it == page.issuer), "log in: another issuer has answered; try again");
     let Some(code) = fields.remove("code") else {
         let why = fields.get("error_description").or(fields.get("error")).cloned().unwrap_or_default();
-        bail!("log in: the provider has refused it: {why:?}");
+        let is_scope = fields.get("error").is_some_and(|it| it == "invalid_scope");
+        let advice =
+            if is_scope { "; give the client this scope, or create the rule with another --scope" } else { "" };
+        bail!("log in: the provider has refused it: {why:?}{advice}");
     };
     Ok(pb::LoginCode { code, verifier, redirect_uri })
 }

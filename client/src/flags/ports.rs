@@ -105,11 +105,13 @@ fn long(text: &str) -> Result<Vec<PortConfig>, String> {
             Some(("protocol", value)) => port.protocol = protocol_of(value)?,
             Some(("mode", value)) => port.mode = mode_of(value)?,
             Some(("address", value)) => port.bind_address = Some(address(value)?),
+            Some(("clients", value @ ("private" | "all"))) => port.is_private = value == "private",
+            Some(("clients", value)) => return Err(format!("clients={value} is unknown: use private or all")),
             Some(("scope", value @ ("local" | "cluster"))) => port.local_only = value == "local",
             Some(("scope", value)) => return Err(format!("the scope {value:?} is unknown: use cluster or local")),
             _ => {
                 return Err(format!(
-                    "{field:?} is not one of published=, target=, protocol=, mode=, address= and scope="
+                    "{field:?} is not one of published=, target=, protocol=, mode=, address=, clients= and scope="
                 ));
             }
         }

@@ -75,7 +75,7 @@ fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
 
 impl MountedFiles {
     /// Lists `source` without `left_out`. Follows no symbolic link.
-    pub(super) fn list(source: &Path, left_out: &Path) -> io::Result<Self> {
+    pub(super) fn list(source: &Path, left_out: &[PathBuf]) -> io::Result<Self> {
         let (mut files, mut open) = (Self { entries: Vec::new(), bytes: 0, is_seed: false }, vec![source.to_owned()]);
         while let Some(path) = open.pop() {
             let metadata = fs::symlink_metadata(&path).map_err(with_path(&path))?;
@@ -87,7 +87,10 @@ impl MountedFiles {
                 let mut children = children.collect::<io::Result<Vec<_>>>()?;
                 children.sort();
                 open.extend(
-                    children.into_iter().rev().filter(|child| child != left_out && !child.ends_with(FINDER_FILE)),
+                    children
+                        .into_iter()
+                        .rev()
+                        .filter(|child| !left_out.contains(child) && !child.ends_with(FINDER_FILE)),
                 );
             } else if metadata.is_file() {
                 files.bytes += metadata.len();
@@ -233,7 +236,7 @@ mod tests {
     #[test]
     fn file_of_the_finder_changes_no_folder() {
         let dir = tempfile::tempdir().unwrap();
-        let fingerprint = || MountedFiles::list(dir.path(), Path::new("")).unwrap().fingerprint().unwrap();
+        let fingerprint = || MountedFiles::list(dir.path(), &[]).unwrap().fingerprint().unwrap();
         let empty = fingerprint();
         fs::write(dir.path().join(FINDER_FILE), "view").unwrap();
         assert_eq!(fingerprint(), empty);

@@ -14,7 +14,8 @@ use skep_proto::pb;
 
 use super::notices::Notices;
 use super::running::{RunningServices, container, containers_mut, image};
-use crate::build::{BuildJob, SecretSource, build};
+use super::travel::{private_files, shown_name};
+use crate::build::{BuildJob, PrivateFiles, SecretSource, build};
 use crate::connect::Daemon;
 use crate::error;
 use crate::service::registry::{built_content, publish_image, stored_images};
@@ -28,6 +29,7 @@ pub(super) struct StackBuilds<'a> {
     groups: Vec<Vec<(String, &'a ServiceBuild)>>,
     /// The mark of a stack that is confined after the deploy.
     mark: Option<ConfineMark>,
+    private_files: PrivateFiles,
 }
 
 /// Returns the mark that the files ask for, or else that of the running stack. The token of a follower has
@@ -139,7 +141,12 @@ impl<'a> StackBuilds<'a> {
             open.retain(|name, _| ready.iter().all(|(done, _)| done != name));
             groups.push(ready);
         }
-        let builds = Self { stack, groups, mark: mark_of(stack, running) };
+        let builds = Self {
+            stack,
+            groups,
+            mark: mark_of(stack, running),
+            private_files: PrivateFiles::new(private_files(stack, running)),
+        };
         for (name, build) in builds.groups.iter().flatten() {
             if let Err(failure) = builds.job(name, build, &BTreeMap::new(), true).check_sources() {
                 bail!("build {} ({}): {}", build.service, build.place, error::message(&failure));
@@ -249,6 +256,16 @@ impl<'a> StackBuilds<'a> {
         Ok(())
     }
 
+    /// Names the files that the builds have not got.
+    pub(super) fn name_withheld(&self, notices: &mut Notices) -> anyhow::Result<()> {
+        self.private_files.withheld().iter().try_for_each(|file| {
+            let name = shown_name(self.stack, file);
+            let text =
+                format!("{name} may hold secrets, so the builds do not get it; a COPY that names the file includes it");
+            notices.print(&text, "NOTICE")
+        })
+    }
+
     /// Returns the jobs of a group, each with the names of its image. Equal `build` sections share one job.
     fn jobs(
         &self,
@@ -299,6 +316,7 @@ impl<'a> StackBuilds<'a> {
             pull: section.pull,
             contexts: section.contexts,
             secrets: section.secrets.into_iter().map(|(id, data)| (id, SecretSource::Content(data))).collect(),
+            private_files: self.private_files.clone(),
             ssh: section.ssh,
             extra_hosts: section.extra_hosts,
             shm_size: section.shm_bytes,

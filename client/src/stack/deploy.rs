@@ -128,7 +128,8 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     }
     let base = Some(begun?.base());
     let mut spec = stack.spec.clone();
-    builds.run(daemon, &mut spec, flags.wait.quiet).await?;
+    let built = builds.run(daemon, &mut spec, flags.wait.quiet).await;
+    builds.name_withheld(&mut notices).and(built)?;
     let images =
         resolve_images(daemon, &mut spec, (&builds, &running), (flags.request.resolve_image, false), &mut notices)
             .await?;

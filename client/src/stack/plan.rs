@@ -115,7 +115,10 @@ pub(super) fn describe(stack: &Stack, plan: &pb::StackPlan) -> String {
 fn details(step: &pb::StackStep) -> Vec<String> {
     let read = |spec: &Option<pb::ServiceSpec>| ServiceSpec::try_from(spec.clone()?).ok();
     match (read(&step.before), read(&step.after)) {
-        (Some(before), Some(after)) => differences(&before, &after),
+        (Some(before), Some(after)) => {
+            let new_ports = after.ports.iter().filter(|port| !before.ports.contains(port));
+            differences(&before, &after).into_iter().chain(new_ports.map(port_text)).collect()
+        }
         (None, Some(new)) => {
             let count = if let Mode::Replicated { replicas } = new.mode {
                 format!("replicas {replicas}")
@@ -140,7 +143,13 @@ fn port_text(port: &PortConfig) -> String {
         (Some(address), number) => SocketAddr::new(address, number).to_string(),
     };
     let mode = if port.mode == PublishMode::Host { " in host mode" } else { "" };
-    format!("port {published}:{}/{}{mode}", port.target, port.protocol)
+    let clients = match port.bind_address {
+        Some(address) if address.is_loopback() => "each node itself",
+        _ if port.is_private => "nodes and private networks",
+        Some(address) if !address.is_unspecified() => "all who reach this address",
+        _ => "everybody",
+    };
+    format!("port {published}:{}/{}{mode} for {clients}", port.target, port.protocol)
 }
 
 /// Returns diff lines for the changed fields. Each field's old values come before its new values.
@@ -217,7 +226,11 @@ mod tests {
         let local = PortConfig { bind_address: "::1".parse().ok(), ..port(81, PublishMode::Ingress) };
         assert_eq!(
             [port(0, PublishMode::Ingress), port(81, PublishMode::Host), local].each_ref().map(port_text),
-            ["port *:80/tcp", "port 81:80/tcp in host mode", "port [::1]:81:80/tcp"]
+            [
+                "port *:80/tcp for everybody",
+                "port 81:80/tcp in host mode for everybody",
+                "port [::1]:81:80/tcp for each node itself"
+            ]
         );
     }
 

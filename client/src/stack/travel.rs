@@ -78,6 +78,15 @@ pub(super) fn select(
         let may_stay = *is_on_node && !mount.is_required && !has_travelled && !is_seed(mount);
         match found {
             Ok(mut files) => {
+                let source = real_path(&mount.source);
+                for file in private_files(stack, running).iter().filter(|it| it.starts_with(&source) && **it != source)
+                {
+                    let name = shown_name(stack, file);
+                    let text = format!(
+                        "{name} may hold secrets, so {title} is sent without it; a mount of the file itself sends it"
+                    );
+                    notices.print(&text, "NOTICE")?;
+                }
                 files.users.push((mount.service.clone(), mount.target.clone()));
                 selected.insert(key, files);
             }
@@ -97,6 +106,19 @@ pub(super) fn select(
         }
     }
     Ok(selected.into_values().collect())
+}
+
+/// Returns the env and secret files of a deploy, which travel only if they are named. Those of a follower are in git.
+pub(super) fn private_files(stack: &Stack, running: &RunningServices) -> Vec<PathBuf> {
+    if running.is_for_follower {
+        return Vec::new();
+    }
+    stack.remarks.private_files.iter().map(|path| real_path(path)).filter(|path| path.is_file()).collect()
+}
+
+/// Returns a path as the user knows it.
+pub(super) fn shown_name(stack: &Stack, file: &Path) -> String {
+    file.strip_prefix(real_path(&stack.folder)).unwrap_or(file).display().to_string()
 }
 
 fn is_seed(mount: &ProjectMount) -> bool {
@@ -159,7 +181,9 @@ fn read(
 ) -> Result<TravellingFiles, Obstacle> {
     let unreadable = |error: std::io::Error| Obstacle::Unreadable(error.to_string());
     let source = fs::canonicalize(&mount.source).map_err(unreadable)?;
-    let files = MountedFiles::list(&source, &real_path(&stack.folder).join(".git")).map_err(unreadable)?;
+    let mut left_out = private_files(stack, running);
+    left_out.push(real_path(&stack.folder).join(".git"));
+    let files = MountedFiles::list(&source, &left_out).map_err(unreadable)?;
     if files.has_special_file() {
         return Err(Obstacle::NodePath("a socket, a pipe or a device works only on its machine".to_owned()));
     }

@@ -38,6 +38,9 @@ pub(crate) struct SwarmUpdateFlags {
     /// Whether autolock is enabled; if so, a restarted manager needs an unlock key
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     autolock: Option<bool>,
+    /// Whether overlays and published ports use the encrypted tunnel while a node has a public address
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    encrypt_data_path: Option<bool>,
     /// Post each new problem and its end to this webhook of Slack, Mattermost, Discord, Teams, Google Chat,
     /// ntfy (your own server: ntfy+URL) or another program; - reads the URL from standard input
     #[arg(long, value_name = "URL|off")]
@@ -102,6 +105,7 @@ impl SwarmUpdateFlags {
             || self.notify.is_some()
             || self.cert_expiry.is_some()
             || self.autolock.is_some()
+            || self.encrypt_data_path.is_some()
             || !self.deny_option.is_empty()
             || !self.allow_option.is_empty()
     }
@@ -122,6 +126,9 @@ impl SwarmUpdateFlags {
         }
         if let Some(autolock) = self.autolock {
             spec.autolock = autolock;
+        }
+        if let Some(is_on) = self.encrypt_data_path {
+            spec.set_encryption(if is_on { pb::DataPathEncryption::On } else { pb::DataPathEncryption::Off });
         }
         spec.denied_options.retain(|word| !self.allow_option.iter().any(|option| option.word() == word));
         spec.denied_options.extend(self.deny_option.iter().map(ToString::to_string));

@@ -50,6 +50,7 @@ impl Converter<'_> {
                 let spec = self.object(section, field)?;
                 self.budget.spend(spec.encoded_len(), field.place)?;
                 let remarks = std::mem::replace(&mut self.remarks, outer);
+                self.remarks.private_files.extend(remarks.private_files.iter().cloned());
                 let declaration = Declaration { spec, place: field.place.clone(), remarks, is_used: false };
                 self.declared.objects.insert((section.to_owned(), key.to_owned()), declaration);
             }
@@ -253,6 +254,9 @@ impl Converter<'_> {
                 .error("needs exactly one of \"file\", \"environment\", \"content\" and \"external\""));
         };
         let text = source.text()?;
+        if (section, source.key) == ("secrets", "file") {
+            self.remarks.private_files.insert(text.clone());
+        }
         let data = match source.key {
             "file" => self.file(&text, source),
             "content" => Some(text.into_bytes()),

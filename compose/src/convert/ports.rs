@@ -1,9 +1,10 @@
 //! Converts published ports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use skep_proto::model::exposure::OPEN_PORTS_LABEL;
 use skep_proto::pb;
 
 use crate::field::Field;
@@ -40,6 +41,22 @@ pub(super) fn ports(field: Field<'_>, remarks: &mut Remarks) -> Result<(Vec<pb::
     Ok((all, places))
 }
 
+/// Returns the label for the ports that a service publishes on `0.0.0.0` or `::`, and removes these addresses.
+pub(super) fn take_open(ports: &mut Vec<pb::PortConfig>) -> Option<(String, String)> {
+    let mut targets = BTreeSet::new();
+    for mut port in std::mem::take(ports) {
+        if port.bind_address.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified()) {
+            targets.insert(port.target);
+            port.bind_address.clear();
+        }
+        if !ports.contains(&port) {
+            ports.push(port);
+        }
+    }
+    let list = Vec::from_iter(targets.iter().map(ToString::to_string)).join(",");
+    (!list.is_empty()).then(|| (OPEN_PORTS_LABEL.to_owned(), list))
+}
+
 fn entry(item: Field<'_>, remarks: &mut Remarks) -> Result<Vec<pb::PortConfig>> {
     let fields = item.fields()?;
     let protocols = [("tcp", pb::Protocol::Tcp), ("udp", pb::Protocol::Udp), ("sctp", pb::Protocol::Sctp)];
@@ -49,7 +66,7 @@ fn entry(item: Field<'_>, remarks: &mut Remarks) -> Result<Vec<pb::PortConfig>> 
     let port = pb::PortConfig {
         protocol: fields.get("protocol").choice(&protocols)?.unwrap_or(pb::Protocol::Tcp).into(),
         mode: fields.get("mode").choice(&modes)?.unwrap_or(pb::PublishMode::Ingress).into(),
-        bind_address: address.filter(|address| !address.is_unspecified()).map(|ip| ip.to_string()).unwrap_or_default(),
+        bind_address: address.map(|ip| ip.to_string()).unwrap_or_default(),
         ..Default::default()
     };
     let (targets, published) = (range(fields.get("target"))?, range(fields.get("published"))?);

@@ -248,6 +248,7 @@ impl<'a> Converter<'a> {
             self.no_effect(service.get("ports"), "the tasks use the network of their node");
             ports.clear();
         }
+        labels.extend(ports::take_open(&mut ports));
         let mut spec = pb::ServiceSpec { name, labels, ports, ..Default::default() };
         self.deploy(service, &deploy, (&mut spec, &mut task))?;
         extension::apply(self, service.get("x-skep"), (&mut spec, &mut task))?;

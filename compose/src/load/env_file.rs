@@ -63,7 +63,8 @@ impl EnvFileReader<'_> {
                 let (template, rest) =
                     template(rest).ok_or_else(|| place.error("a quote is not closed; add the second one"))?;
                 let variables = &[self.outer, &[&*found]].concat();
-                let mut interpolator = Interpolator { variables, remarks: self.remarks, budget: self.budget };
+                let mut interpolator =
+                    Interpolator { variables, remarks: self.remarks, budget: self.budget, private_name: Some(name) };
                 (Some(interpolator.text(&template, place)?), rest)
             }
         };

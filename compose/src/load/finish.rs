@@ -72,7 +72,10 @@ impl Loader<'_> {
         let Some(files) = service.remove(files_key) else { return Ok(()) };
         let (mut found, missing_before) = (Variables::new(), self.remarks.missing.len());
         for file in Field::new(files_key, &files).items()? {
-            self.read_variables(file, outer, &mut found)?;
+            let path = self.read_variables(file, outer, &mut found)?;
+            if files_key == "env_file" {
+                self.remarks.private_files.insert(path);
+            }
         }
         let mut all: Map =
             found.into_iter().map(|(name, text)| (name, YamlNode::from_text(&files.place, text))).collect();
@@ -89,7 +92,8 @@ impl Loader<'_> {
         Ok(())
     }
 
-    fn read_variables(&mut self, file: Field<'_>, outer: &[&Variables], found: &mut Variables) -> Result<()> {
+    /// Returns the path of the file.
+    fn read_variables(&mut self, file: Field<'_>, outer: &[&Variables], found: &mut Variables) -> Result<String> {
         let (path, is_required, is_raw) = if file.is_text() {
             (file.text()?, true, false)
         } else {
@@ -106,7 +110,7 @@ impl Loader<'_> {
             Err(error) if !is_required && error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => self.remarks.miss(file.place, format!("the file {place} cannot be read: {error}")),
         }
-        Ok(())
+        Ok(path)
     }
 }
 

@@ -17,6 +17,8 @@ pub(super) struct Interpolator<'a> {
     pub(super) variables: &'a [&'a Variables],
     pub(super) remarks: &'a mut Remarks,
     pub(super) budget: &'a mut MemoryBudget,
+    /// The variable whose value this is. Messages then quote nothing, because the value may be a password.
+    pub(super) private_name: Option<&'a str>,
 }
 
 impl Interpolator<'_> {
@@ -73,6 +75,7 @@ impl Interpolator<'_> {
                 self.remarks.miss(place, format!("the variable {name} needs a value: {reason}"));
                 Ok(String::new())
             }
+            _ if self.private_name.is_some() => Err(place.error("a ${ in the value begins no variable; put the value in single quotes")),
             _ => Err(place.error(format!(
                 "\"${{{inner}}}\" is not a variable; write ${{NAME}}, ${{NAME:-default}} or ${{NAME:?error}}, or $$ for a \
                  dollar sign"
@@ -86,7 +89,13 @@ impl Interpolator<'_> {
 
     fn value_or_notice(&mut self, name: &str, place: &Place) -> String {
         self.value(name).unwrap_or_else(|| {
-            self.remarks.notice(place, format!("the variable {name} is not set, so it is empty"));
+            let message = match self.private_name {
+                Some(own) => format!(
+                    "the value of {own} loses a part after a $, which names no variable; put the value in single quotes"
+                ),
+                None => format!("the variable {name} is not set, so it is empty"),
+            };
+            self.remarks.notice(place, message);
             String::new()
         })
     }

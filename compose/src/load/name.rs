@@ -27,8 +27,12 @@ impl Loader<'_> {
                 .find(|document| !document.text_of("name").is_empty())
                 .and_then(|it| it.get("name"))
             {
-                let mut interpolator =
-                    Interpolator { variables: &[variables], remarks: &mut remarks, budget: &mut budget };
+                let mut interpolator = Interpolator {
+                    variables: &[variables],
+                    remarks: &mut remarks,
+                    budget: &mut budget,
+                    private_name: None,
+                };
                 name = interpolator.text(node.text().unwrap_or_default(), &node.place).unwrap_or_default();
             }
             self.read_ahead.insert(path.clone(), text);

@@ -204,6 +204,7 @@ impl<'a> Loader<'a> {
         let (mut found, default) = (Variables::new(), [absolute(folder, ".env")]);
         for path in if env_files.is_empty() { &default } else { env_files } {
             let place = self.place(path);
+            self.remarks.private_files.insert(path.clone());
             match self.lossy_text(path)? {
                 Ok(text) => EnvFileReader {
                     outer: &[outer],
@@ -274,8 +275,13 @@ impl<'a> Loader<'a> {
             // other programs, where `$` can have another meaning.
             map.retain(|key, _| !crate::field::is_foreign_extension(key));
             if !keeps_variables {
-                Interpolator { variables: &[variables], remarks: &mut self.remarks, budget: &mut self.budget }
-                    .tree(document)?;
+                Interpolator {
+                    variables: &[variables],
+                    remarks: &mut self.remarks,
+                    budget: &mut self.budget,
+                    private_name: None,
+                }
+                .tree(document)?;
             }
             self.budget.spend(Expander::added_bytes(document), &place)?;
             Expander { folder, home: variables.get("HOME").map(String::as_str), keeps_variables }.document(document)?;

@@ -20,7 +20,7 @@ fn all_forms_of_variable_interpolation_are_supported() {
     for (text, wanted) in cases {
         let stack = stack(&web(&format!("user: '{text}'")));
         assert_eq!(stack.container("web").user, wanted, "{text}");
-        assert_eq!(stack.remarks, crate::Remarks::default(), "{text}");
+        assert!(stack.remarks.notices.is_empty() && stack.remarks.missing.is_empty(), "{text}");
     }
 }
 

@@ -110,6 +110,16 @@ impl SwarmRestore {
         Ok(())
     }
 
+    /// Keeps an earlier state from reviving a token. If the newest state is unreadable, no token stays.
+    async fn end_removed_tokens(&self, saved: &SavedSwarm, state: &mut State) {
+        let Some(later) = &saved.later_state else { return };
+        let names = state.end_tokens_missing_in(&saved.stored_state(later).await.unwrap_or_default()).join(", ");
+        if !names.is_empty() {
+            let text = format!("These tokens do not return, because they may have been removed since: {names}.");
+            self.events.send(Event::Notice(text)).await;
+        }
+    }
+
     async fn store(&self) -> Option<Store> {
         self.local.membership.read_manager(|manager| manager.store().clone()).await
     }
@@ -136,6 +146,7 @@ impl SwarmRestore {
         let (state, substitution) = saved.intact_state(self.request.before).await?;
         let mut state = saved.adopted(state)?;
         self.check_survivors(&state)?;
+        self.end_removed_tokens(saved, &mut state).await;
         if self.request.is_trial {
             for name in Manager::separate_for_trial(&mut state)? {
                 let notice = format!(

@@ -42,6 +42,8 @@ pub(super) struct SavedSwarm {
     /// The names of the repositories of its volumes.
     pub(super) volumes: Vec<String>,
     has_damaged_state: bool,
+    /// The newest state, if the user has chosen an earlier one.
+    pub(super) later_state: Option<SnapshotInfo>,
 }
 
 impl SavedSwarm {
@@ -61,7 +63,9 @@ impl SavedSwarm {
         found.retain(|it| it.target.prefix.starts_with(&request.swarm));
         ensure!(found.len() == 1, "choose one of its swarms with --swarm ID: {list}");
         let mut swarm = found.remove(0);
+        let newest = swarm.states[0].clone();
         swarm.states = usable_states(swarm.states, swarm.has_damaged_state, request.before)?;
+        swarm.later_state = (newest.id != swarm.states[0].id).then_some(newest);
         Ok(swarm)
     }
 
@@ -113,6 +117,7 @@ impl SavedSwarm {
                     repository,
                     volumes,
                     has_damaged_state,
+                    later_state: None,
                 });
             }
         }
@@ -128,7 +133,15 @@ impl SavedSwarm {
         let list = timeout(OTHER_TARGET_TIME_MAX, repository.snapshots()).await.ok()?.ok()?;
         let states = Some(archive::newest_first(list.snapshots)).filter(|states| !states.is_empty())?;
         let has_damaged_state = !list.damaged.is_empty();
-        Some(Self { target: target.clone(), states, storage, repository, volumes: Vec::new(), has_damaged_state })
+        Some(Self {
+            target: target.clone(),
+            states,
+            storage,
+            repository,
+            volumes: Vec::new(),
+            has_damaged_state,
+            later_state: None,
+        })
     }
 
     /// Returns the other buckets and folders of a state.

@@ -1,8 +1,9 @@
-//! Finds the nodes on which confined code keeps the user ids of the node.
+//! Finds where confinement is missing, and where it is in the way.
 
 use skep_proto::model::confine::{CONFINE_LABEL, FULL, is_confined};
+use skep_proto::model::follow::follow_command;
 use skep_proto::model::stack::stack_of;
-use skep_proto::pb::Availability;
+use skep_proto::pb::{self, Availability, SymptomKind};
 
 use super::Finding;
 use crate::html::{Tone, url};
@@ -32,4 +33,39 @@ pub(super) fn of_confinement(services: &[ServiceSummary], nodes: &[NodeSummary])
         ))
     };
     nodes.iter().filter_map(finding).collect()
+}
+
+/// Returns a problem for a follower whose user has never decided, and whose code is root on the nodes.
+pub(super) fn of_follower(follower: &pb::Follower, services: &[ServiceSummary]) -> Option<Finding> {
+    let is_own = |service: &&ServiceSummary| follower.stacks.iter().any(|it| service.stack() == Some(&it.stack));
+    let is_root = services.iter().filter(is_own).any(|service| !is_confined(&service.container.labels));
+    if follower.spec().confine.is_some() || !is_root {
+        return None;
+    }
+    let (name, command) = (&follower.name, follow_command(&follower.name));
+    let problem = Finding::new(
+        format!("unconfined/{name}"),
+        Tone::Warning,
+        format!("Code that is pushed to {name} is not confined"),
+        "/ui/stacks",
+    );
+    let advice = format!("run `{command} --confine`, or accept this with `{command} --confine=false`");
+    Some(problem.because("it is root on the nodes, and reaches their ports", &advice))
+}
+
+/// Returns a problem for a service whose connections the rules refuse.
+pub(super) fn of_refusals(service: &ServiceSummary, followers: &[pb::Follower]) -> Option<Finding> {
+    let (name, targets) = (&service.spec.name, &service.symptom(SymptomKind::Refused)?.targets);
+    let first = targets.first()?;
+    let more = if targets.len() > 1 { format!(" and {} more", targets.len() - 1) } else { String::new() };
+    let is_own = |follower: &&pb::Follower| follower.stacks.iter().any(|it| service.stack() == Some(&it.stack));
+    let advice = match followers.iter().find(is_own) {
+        Some(follower) => format!("if it needs this, run `{} --allow 'reach={first}'`", follow_command(&follower.name)),
+        None => format!(
+            "if it needs this, add \"{first}\" to `reach` in the x-skep of its stack; a token needs `--allow 'reach={first}'`"
+        ),
+    };
+    let title = format!("{name} is refused at {first}{more}");
+    let problem = Finding::new(format!("refused/{name}"), Tone::Warning, title, url("services", name));
+    Some(problem.because("it is confined, so it reaches no port of a node and no metadata service", &advice))
 }

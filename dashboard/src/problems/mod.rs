@@ -8,6 +8,7 @@
 mod backups;
 mod confined;
 mod damage;
+mod exposure;
 mod finding;
 mod follow;
 mod lost_data;
@@ -75,11 +76,16 @@ pub(crate) async fn of_swarm(
     let ports = nodes::swarm_ports(nodes, cluster.cluster.as_ref());
     found.extend(nodes.iter().flat_map(|node| of_node(node, ports.as_ref())));
     found.extend(confined::of_confinement(services, nodes));
+    found.extend(cluster.cluster.as_ref().and_then(|cluster| exposure::of_data_path(cluster, nodes)));
+    let is_deployed = |stack: &str| stacks.iter().any(|(name, revisions)| name == stack && !revisions.is_empty());
+    found.extend(services.iter().flat_map(|service| exposure::of_ports(service, is_deployed)));
     found.extend(in_services);
     found.extend(in_stacks.into_iter().flatten());
     let followers = view.followers().await;
     followers.iter().for_each(|follower| add_follower(&mut found, follower));
     found.extend(followers.iter().flat_map(|follower| follow::of_login(follower, services)));
+    found.extend(followers.iter().filter_map(|follower| confined::of_follower(follower, services)));
+    found.extend(services.iter().filter_map(|service| confined::of_refusals(service, &followers)));
     found.extend(cluster.notify.as_ref().and_then(of_webhook));
     let (targets, volumes, routes) =
         tokio::try_join!(view.backup_targets(), view.volume_backups(), settled_routes(view, services))?;

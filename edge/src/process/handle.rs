@@ -79,11 +79,7 @@ impl Edge {
     ///
     /// # Errors
     /// If the process does not start or does not answer.
-    pub async fn apply(
-        &self,
-        config: Arc<EdgeConfig>,
-        options: Arc<EdgeOptions>,
-    ) -> Result<Vec<EdgeError>, EdgeError> {
+    pub async fn apply(&self, config: Arc<EdgeConfig>, options: Arc<EdgeOptions>) -> Result<Vec<EdgeError>, EdgeError> {
         let mut applied = Arc::clone(&self.applied).lock_owned().await;
         self.blocking(move |link| link.apply((config, options), &mut applied)).await
     }

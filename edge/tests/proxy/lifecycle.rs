@@ -88,7 +88,7 @@ async fn old_edge_stays_in_service_if_the_new_binary_fails() {
     let (mut node, _program) = TestNode::with(|_| {}).await;
     node.config.routes.push(route("new.test", ""));
     let broken = Edge::new(node.dir.path(), vec!["/bin/false".into()]);
-    broken.apply(Arc::new(node.config.clone())).await.unwrap_err();
+    broken.apply(Arc::new(node.config.clone()), Arc::default()).await.unwrap_err();
     assert_eq!(node.get("new.test/", &[]).await.status(), 200);
 }
 

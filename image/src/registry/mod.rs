@@ -86,5 +86,5 @@ pub use registries::{PullListener, PullRequest, PulledImage, Registries, Running
 pub use settings::{RegistrySettings, SettingsError};
 pub use skep_wire::bodies::FoundRepository;
 pub use skep_wire::registry::{CredentialError, CredentialStore, Credentials, split_search_term};
-pub use web::WebFile;
+pub use web::{AdmittedTargets, WebAccess, WebFile};
 pub use web_client::PooledWebClient;

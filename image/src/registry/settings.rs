@@ -50,6 +50,8 @@ pub struct RegistrySettings {
     pub(super) proxies: Arc<Matcher>,
     /// Whether the scheme of a URL alone decides about encryption, as in a browser.
     pub(super) follows_scheme: bool,
+    /// `None` admits all targets.
+    pub(super) admitted: Option<super::AdmittedTargets>,
     /// Root certificates that count for every server.
     pub(super) extra_roots: Vec<CertificateDer<'static>>,
 }
@@ -88,6 +90,7 @@ impl Default for RegistrySettings {
             part_bytes: PART_BYTES,
             proxies: Arc::new(Matcher::from_env()),
             follows_scheme: false,
+            admitted: None,
             extra_roots: Vec::new(),
         }
     }
@@ -129,6 +132,10 @@ impl RegistrySettings {
     /// Returns the settings for servers that are not registries.
     pub(super) fn for_web() -> Self {
         Self { follows_scheme: true, ..Self::default() }
+    }
+
+    pub(super) fn admitting(self, admitted: Option<super::AdmittedTargets>) -> Self {
+        Self { admitted, ..self }
     }
 
     /// Replaces the maximum time to wait for the next data from a server.

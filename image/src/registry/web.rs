@@ -1,6 +1,7 @@
 //! Downloads files from web servers, with the proxies and root certificates of registries.
 
 use std::io::{self, Write};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,32 @@ const SILENCE_MAX: Duration = Duration::from_secs(300);
 /// The decoder gets this many bytes at a time, so that its output stays below a few megabytes.
 const ENCODED_BYTES_MAX: usize = 4096;
 
+/// The rights of a download.
+#[derive(Debug, Default)]
+pub struct WebAccess {
+    /// The value of the header `Authorization`. Only the first server gets it.
+    pub authorization: Option<String>,
+    /// `None` admits all targets.
+    pub admitted: Option<AdmittedTargets>,
+}
+
+/// Decides on each address, after the lookup of a name and after each redirect.
+#[derive(Clone)]
+pub struct AdmittedTargets(pub(super) Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>);
+
+impl AdmittedTargets {
+    /// Admits the targets for which `admits` returns `true`.
+    pub fn new(admits: impl Fn(SocketAddr) -> bool + Send + Sync + 'static) -> Self {
+        Self(Arc::new(admits))
+    }
+}
+
+impl std::fmt::Debug for AdmittedTargets {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str("AdmittedTargets")
+    }
+}
+
 /// A running download.
 #[derive(Debug)]
 pub struct WebFile {
@@ -38,12 +65,13 @@ pub struct WebFile {
 }
 
 impl WebFile {
-    /// Requests an absolute URL and follows redirects. Only the first server gets `authorization`.
+    /// Requests an absolute URL and follows redirects.
     ///
     /// # Errors
     /// If the URL is invalid, or if the server cannot be reached or reports no success.
-    pub async fn open(url: &str, authorization: Option<&str>) -> io::Result<Self> {
-        let settings = Arc::new(RegistrySettings::for_web());
+    pub async fn open(url: &str, access: WebAccess) -> io::Result<Self> {
+        let settings = Arc::new(RegistrySettings::for_web().admitting(access.admitted));
+        let authorization = access.authorization.as_deref();
         let first = resolve(&Uri::from_static("http://invalid/"), url.as_bytes());
         let first = first.filter(|it| it.host() != Some("invalid"));
         let first = first.ok_or_else(|| io::Error::other("the address is not a valid URL"))?;

@@ -328,7 +328,8 @@ pub(super) fn check_job(
         if target.is_empty() { record.repositories.is_empty() || record.status(name).is_some() } else { target == name }
     };
     // Nobody has asked the automatic target for its first snapshot.
-    let is_unused = |it: &pb::BackupTarget| it.is_automatic() && record.status(&it.name).is_some_and(|it| it.saved_at == 0);
+    let is_unused =
+        |it: &pb::BackupTarget| it.is_automatic() && record.status(&it.name).is_some_and(|it| it.saved_at == 0);
     let targets = state.backup_targets().filter(|it| is_meant(&it.name) && !is_unused(it));
     let volume = pb::BackupJobVolume {
         backup: record.name.clone(),

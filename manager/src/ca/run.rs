@@ -76,7 +76,10 @@ impl InitialCluster {
     pub fn generate(new: &ClusterOptions) -> Result<Self, CaError> {
         let now = sys::now();
         let (lock, feature_level) = (new.lock.clone(), new.feature_level);
-        let cluster = Cluster { lock, feature_level, ..generate_cluster(new.spec, now)? };
+        let mut cluster = Cluster { lock, feature_level, ..generate_cluster(new.spec, now)? };
+        if feature_level >= crate::feature::SAFE_DEFAULTS {
+            cluster.spec.encryption = skep_proto::pb::DataPathEncryption::On;
+        }
         let node = NodeId::new(sys::random_bits());
         let identity = generate_identity(&cluster, node, now)?;
         let node = manager_node(&identity, new.description.clone(), new.availability, "created the swarm");

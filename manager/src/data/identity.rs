@@ -43,7 +43,8 @@ impl State {
         if !may_have_heir || matches!(claim.slot, Slot::Node(_)) {
             return home.into_iter().collect();
         }
-        let holders = self.data_holders(&claim.source).filter_map(|(node, _)| self.node(node));
+        let holders = self.data_holders(&claim.source).filter(|(_, kind)| claim.mark.id.is_some() || kind.is_local());
+        let holders = holders.filter_map(|(node, _)| self.node(node));
         let holders = holders.filter(|node| has_data(node, claim).unwrap_or(claim.is_assumed()));
         if claim.is_shared {
             return holders.map(|node| node.id).chain(home).collect();

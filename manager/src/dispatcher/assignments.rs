@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use prost::Message;
 use skep_proto::model::backup::TRIAL_LABEL;
 use skep_proto::model::data::{JOB_LABEL, REPLICAS_LABEL};
+use skep_proto::model::image::UNPROVEN_LABEL;
 use skep_proto::model::stop::LONG_GRACE_LABEL;
 use skep_proto::model::{DesiredState, Mode, NodeId, Service, ServiceId, Slot, Task, TaskId, TaskState};
 use skep_proto::pb;
@@ -203,6 +204,13 @@ fn template(state: &State, service: &Service, spec_version: u64) -> Option<pb::T
             true => service_labels.insert(label.to_owned(), String::new()),
             false => service_labels.remove(label),
         };
+    }
+    service_labels.remove(UNPROVEN_LABEL);
+    if revision.task.is_confined() {
+        let names = Vec::from_iter(super::borrowed_images::unproven(state, service, &revision.task.container));
+        if !names.is_empty() {
+            service_labels.insert(UNPROVEN_LABEL.to_owned(), names.join(","));
+        }
     }
     match state.trial_reach() {
         Some(targets) => service_labels.insert(TRIAL_LABEL.to_owned(), targets.join(",")),

@@ -1,4 +1,4 @@
-//! Tells a node the addresses that its confined containers must not reach.
+//! Tells a node the addresses that its confined containers must not reach, and that its private ports admit.
 //!
 //! Its peers are not enough, because a node knows only those with which it exchanges traffic.
 
@@ -26,14 +26,16 @@ impl SentAddresses {
         }
         let cluster = state.cluster()?;
         let (index, route_ports) = (state.networks(), Vec::from(cluster.edge.ports().map(u32::from)));
+        let serves_routes = state.routed_services().next().is_some()
+            && state.node(node).is_some_and(|node| cluster.edge.is_public(node));
         if let Some((seen, sent)) = &mut self.sent {
             let keys = index.settings_since(std::mem::replace(seen, index.position()));
             let has_same_nodes = keys.is_some_and(|keys| !keys.iter().any(|key| matches!(key, SharedSetting::Peer(_))));
-            if has_same_nodes && sent.route_ports == route_ports {
+            if has_same_nodes && sent.route_ports == route_ports && sent.serves_routes == serves_routes {
                 return None;
             }
         }
-        let message = pb::NodeAddresses { addresses: addresses(state), route_ports };
+        let message = pb::NodeAddresses { addresses: addresses(state), route_ports, serves_routes };
         let old = self.sent.replace((index.position(), message.clone()));
         old.is_none_or(|(_, old)| old != message).then_some(message)
     }

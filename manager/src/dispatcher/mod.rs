@@ -63,6 +63,7 @@ pub mod absence;
 pub mod admission;
 pub mod assignments;
 pub mod batch;
+mod borrowed_images;
 pub mod clock_lag;
 pub mod clock_skew;
 mod closed_nodes;
@@ -82,6 +83,7 @@ pub mod service;
 pub mod session;
 pub mod session_queue;
 pub mod settings;
+mod tunnel;
 
 pub use error::DispatchError;
 pub use service::Dispatcher;

@@ -135,6 +135,7 @@ fn data_path(state: &State, node: NodeId) -> Option<pb::DataPath> {
         ingress_mtu: ingress.and_then(NetworkContent::mtu).unwrap_or(0),
         ingress_vni: ingress.map_or(0, |network| network.vni),
         ingress_encrypted: ingress.is_some_and(NetworkContent::is_encrypted),
+        tunnel_use: super::tunnel::tunnel_use(state).into(),
         number: state.networks().number(node)?.into(),
         address: state.node(node)?.data_path_address()?.to_string(),
         port: state.cluster()?.spec.overlay.data_path_port.into(),

@@ -106,7 +106,10 @@ impl SentPeers {
             if is_small || index.is_host(node) { PeerScope::All } else { PeerScope::SharedAndHosts }
         } else if networks.is_empty() {
             PeerScope::None
-        } else if is_small && networks.iter().filter_map(content).any(NetworkContent::is_encrypted) {
+        } else if is_small
+            && (super::tunnel::tunnel_use(state) != pb::TunnelUse::Chosen
+                || networks.iter().filter_map(content).any(NetworkContent::is_encrypted))
+        {
             PeerScope::SharedAndKeys
         } else {
             PeerScope::Shared

@@ -16,8 +16,10 @@ use super::node_monitor::{MonitorEffect, NodeMonitor};
 use super::registry::SessionHandle;
 use super::service::{Dispatcher, QueuedEvent, TermChannels};
 use super::settings::SessionSettings;
-use crate::store::{ProposeError, Subscription, Topics};
+use crate::store::{ProposeError, Store, Subscription, Topics, Transaction};
 use crate::sys;
+
+const TUNNEL_CHECK_PERIOD: Duration = Duration::from_secs(2);
 
 /// Maximum number of reports and node states that wait for the next proposal. Above the limit,
 /// sessions stop reading from their nodes, see [`super`].
@@ -137,6 +139,22 @@ fn fill(batch: &mut Batch, waiting: &mut mpsc::Receiver<PendingWrite>) {
         let Ok(write) = waiting.try_recv() else { return };
         batch.add(write);
     }
+}
+
+/// Turns the encryption of an upgraded swarm on as soon as its nodes are ready for it. Ends when `stop` is cancelled.
+pub(crate) async fn move_to_tunnel(store: Store, stop: CancellationToken) {
+    let moving = async {
+        loop {
+            tokio::time::sleep(TUNNEL_CHECK_PERIOD).await;
+            let change = super::tunnel::plan(&store.read(), &store.leader_state().load);
+            if let Some(change) = change
+                && let Err(error) = store.propose(Transaction { changes: vec![change], at: sys::now() }).await
+            {
+                tracing::debug!(%error, "the encryption cannot be turned on; will try again");
+            }
+        }
+    };
+    stop.run_until_cancelled(moving).await;
 }
 
 /// The kinds of state changes that wake the monitor loop.

@@ -292,8 +292,7 @@ fn keep_protection(state: &State, stored: &pb::Follower, spec: &mut pb::FollowSp
         let name = stored.name.replace("_*", "-*");
         return Err(FollowError::Invalid(format!("names with _ before the * belong to another stack; write '{name}'")));
     }
-    let confines = is_new && stored.makes_previews();
-    spec.confine = spec.confine.or(stored.spec().confine).or(confines.then_some(true));
+    spec.confine = spec.confine.or(stored.spec().confine).or(is_new.then_some(true));
     spec.basic_auth = spec.basic_auth.take().or_else(|| stored.spec().basic_auth.clone());
     spec.forward_auth = spec.forward_auth.take().or_else(|| stored.spec().forward_auth.clone());
     spec.wildcard = spec.wildcard.take().or_else(|| stored.spec().wildcard.clone());

@@ -23,7 +23,9 @@ pub(super) fn check(scope: &Scope<'_>, changes: &[Change], restores: bool) -> Re
             return scope.require_service(&live.spec).and(Err(GuardError::Release(live.spec.name.to_string())));
         }
     }
-    if scope.rights.role == ApiRole::Admin {
+    // Only `LogOut` lets a caller below admin remove a login, and only its own.
+    let is_login = |id| scope.state.api_token(id).is_some_and(|token| token.rule_name().is_some());
+    if scope.rights.role == ApiRole::Admin || matches!(changes, [Change::RemoveApiToken(id)] if is_login(*id)) {
         return Ok(());
     }
     scope.require_role(ApiRole::Operator, "change the swarm")?;

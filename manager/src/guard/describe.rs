@@ -210,6 +210,7 @@ fn swarm_settings(old: &ClusterSpec, new: &ClusterSpec) -> String {
         (old.daemon_grace != new.daemon_grace, format!("daemon grace {:?}", new.daemon_grace)),
         (old.certificate_life != new.certificate_life, format!("certificate expiry {:?}", new.certificate_life)),
         (old.declines_automatic_target != new.declines_automatic_target, "automatic backup target".to_owned()),
+        (old.encryption != new.encryption, format!("data path encryption {:?}", new.encryption).to_lowercase()),
         (old.raft != new.raft, "Raft timing".to_owned()),
         (old.snapshots != new.snapshots, "snapshots".to_owned()),
         (old.overlay != new.overlay, "overlay settings".to_owned()),

@@ -50,7 +50,7 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         };
     }
     table! {
-        "Rights/GetCaller" => View, _, _;
+        "Rights/GetCaller" | "Rights/LogOut" => View, _, _;
         // These need no token at all. The right keeps out only the API sockets of tasks.
         "Rights/ListLoginPages" | "Rights/LogIn" => Logs, _, _;
         "Rights/CreateLoginRule" | "Rights/ListLoginRules" => Admin, _, _;

@@ -1,5 +1,6 @@
 //! Turns the query of a user into a question for the nodes.
 
+use skep_proto::model::stack::stack_of;
 use std::ops::Range;
 
 use skep_proto::model::history::{CONTEXT_MAX, DAY_MS, MINUTE_MS, TAIL_MAX};
@@ -126,7 +127,7 @@ fn exists(state: &State, selector: &HistorySelector) -> bool {
         return state.object_by_name(ObjectKind::Stack, stack).is_some()
             || state.services_of_stack(stack).next().is_some();
     }
-    let own = state.service_by_name(service).map(|it| skep_proto::model::stack::stack_of(&it.spec.labels));
+    let own = state.service_by_name(service).map(|it| stack_of(&it.spec.labels));
     own.is_some_and(|own| selector.has_service(own.unwrap_or_default(), service))
 }
 
@@ -146,7 +147,21 @@ impl HistoryPlan {
             question.selectors.extend(selectors);
             refs.push(NamedRef { word: word.to_owned(), selectors: start..question.selectors.len(), is_known });
         };
-        query.refs.iter().for_each(|word| add(word, meanings(state, word, &query.stack, topic)));
+        // The name of another stack gets the same answer as an unknown one.
+        let is_foreign = |word: &str| {
+            let task = lookup::task(state, word).ok().and_then(|task| state.service(task.service));
+            let service = lookup::service(state, word).ok().or(task.map(AsRef::as_ref));
+            let owner = service
+                .map(|it| stack_of(&it.spec.labels))
+                .or(state.services_of_stack(word).next().map(|_| Some(word)));
+            let is_own =
+                |owner: Option<&str>| stacks.iter().any(|own| owner.is_some_and(|it| own.eq_ignore_ascii_case(it)));
+            query.stack.is_empty() && !stacks.is_empty() && !is_own(Some(word)) && owner.is_some_and(|it| !is_own(it))
+        };
+        for word in &query.refs {
+            let (selectors, exists) = meanings(state, word, &query.stack, topic);
+            add(word, (selectors, exists && !is_foreign(word)));
+        }
         if query.refs.is_empty() && !query.stack.is_empty() {
             let whole = HistorySelector { stack: query.stack.clone(), ..Default::default() };
             add(&query.stack, (vec![whole.clone()], exists(state, &whole)));

@@ -115,6 +115,7 @@ fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken, lo
     loops.spawn(crate::certificates::run(store.clone(), token.clone()));
     loops.spawn(stack::run::run(store.clone(), token.clone()));
     loops.spawn(crate::routes::run(store.clone(), token.clone()));
+    loops.spawn(crate::dispatcher::run::move_to_tunnel(store.clone(), token.clone()));
     loops.spawn(allocator::run(store.clone(), token.clone()));
     loops.spawn(crate::autoscaler::run(store.clone(), token.clone()));
     loops.spawn(volumes::run(store.clone(), token.clone()));

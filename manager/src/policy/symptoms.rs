@@ -1,5 +1,6 @@
 //! Finds the faults of a service that go on although its tasks run, and the release after which they began.
 
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use skep_proto::model::stack::stack_of;
@@ -39,10 +40,18 @@ impl State {
                 kind: kind.into(),
                 count,
                 undo: self.undo_advice(service, began, is_changed).unwrap_or_default(),
+                targets: Vec::new(),
             }
         };
         let mut found = Vec::from_iter(self.crashes(service, now).map(|it| symptom(SymptomKind::Crashes, it.0, it.1)));
         found.extend(leader.load.memory_kills(service.id).map(|it| symptom(SymptomKind::MemoryKills, it.0, it.1)));
+        // The libraries of clouds look for a metadata service at each start, and most do well without one.
+        let matters = |it: &SocketAddr| !found.is_empty() || !matches!(it.ip(), IpAddr::V4(ip) if ip.is_link_local());
+        let targets = leader.load.refused_targets(service.id).into_iter().filter(matters);
+        let targets = Vec::from_iter(targets.map(|it| it.to_string()));
+        if !targets.is_empty() && service.spec.task.is_confined() {
+            found.push(pb::Symptom { kind: SymptomKind::Refused.into(), targets, ..Default::default() });
+        }
         if service.spec.routes.iter().any(|route| traffic.trouble(self, service, route, now).is_some()) {
             found.push(pb::Symptom { kind: SymptomKind::FailedRequests.into(), ..Default::default() });
         }

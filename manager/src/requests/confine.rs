@@ -36,7 +36,11 @@ pub(crate) fn mark(
     let live = state.service_by_name(&spec.name).map(|service| &service.spec);
     let own = live.and_then(|live| ConfineMark::of(&live.task.container.labels));
     let was_confined = own.is_some();
-    let inherited = own.or_else(|| stack_mark(state, stack.or(stack_of(&spec.labels))?));
+    let mut inherited = own.or_else(|| stack_mark(state, stack.or(stack_of(&spec.labels))?));
+    // The files of a deploy name all of its targets.
+    if stack.is_some() {
+        inherited = inherited.map(|_| ConfineMark::default());
+    }
     // Scaling and restarting leave the mark alone, because they need no right to change a spec.
     if stack.is_none() && live.is_some_and(|live| has_same_container(live, spec) && only_scales(live, spec, rights)) {
         return Ok(None);

@@ -127,10 +127,7 @@ impl Manager {
     /// # Errors
     /// If the port or the disk cannot be used, no manager can be reached, the managers reject
     /// the request, or the join is cancelled.
-    pub async fn join(
-        config: ManagerConfig,
-        cancelled: &CancellationToken,
-    ) -> Result<Self, ManagerError> {
+    pub async fn join(config: ManagerConfig, cancelled: &CancellationToken) -> Result<Self, ManagerError> {
         let options = cancelled.run_until_cancelled(manager_client::raft_options(&config)).await;
         let manager = Self::start(StartMode::Join, &config, options.ok_or(ManagerError::Cancelled)??).await?;
         let joined = cancelled.run_until_cancelled(manager.join_group()).await;

@@ -1,6 +1,8 @@
 //! Disaster recovery: creates a cluster with a single manager. The state comes either from a
 //! surviving manager that has lost its quorum, or from a backup.
 
+use crate::ca::run::generate_token;
+use skep_proto::model::JoinToken;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -63,6 +65,9 @@ impl Manager {
         check_level(state.feature_level(), newest_level).map_err(ManagerError::Level)?;
         state.restrict_backup_targets(BackupTargetMode::ReadOnly);
         state.end_logins();
+        state.replace_join_tokens(|old| {
+            old.parse::<JoinToken>().map_or_else(|_| old.to_owned(), |old| generate_token(old.digest))
+        });
         let cluster = state.cluster().ok_or(ManagerError::NoCluster)?;
         let drawn = generate_manager(cluster, description, availability);
         let (identity, node) = drawn.map_err(ManagerError::Keys)?;

@@ -1,7 +1,6 @@
 //! Decides the next step of a stack after a deploy, a rollback or a removal.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use prost::Message;
 use skep_proto::model::stack::{StackContent, stack_of};
@@ -255,8 +254,8 @@ pub fn abandoned(state: &State) -> Vec<Change> {
     let used: BTreeSet<String> =
         state.services().filter_map(|service| stack_of(&service.spec.labels).map(str::to_ascii_lowercase)).collect();
     let stacks = state.objects(ObjectKind::Stack).filter_map(|object| state.stack(&object.spec.name));
-    let unused =
-        stacks.filter(|(object, stack)| !stack.rollout.removing && !used.contains(&object.spec.name.to_ascii_lowercase()));
+    let unused = stacks
+        .filter(|(object, stack)| !stack.rollout.removing && !used.contains(&object.spec.name.to_ascii_lowercase()));
     unused.map(|(object, _)| object_removal(object)).collect()
 }
 

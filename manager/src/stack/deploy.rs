@@ -62,6 +62,7 @@ pub fn deploy(
     for service in &spec.services {
         match draft.requested_spec(service, &names) {
             Ok(mut spec) => {
+                draft.close_inner_ports(&mut spec);
                 valid.push((service, database_image::keep(state, &mut spec)));
                 specs.push(spec);
             }

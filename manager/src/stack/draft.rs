@@ -189,6 +189,15 @@ impl<'a> StackDraft<'a> {
             let volumes = before.into_iter().flat_map(|live| changed_volumes(&live.spec, &spec));
             step.notice = paused.into_iter().chain(replaced).chain(volumes).collect::<Vec<_>>().join("; ");
         }
+        for port in spec.ports.iter().filter(|port| port.is_private && spec.is_inner_port(port)) {
+            let target = port.target;
+            let published = if port.published == 0 { target } else { port.published };
+            let text = format!(
+                "port {target} of service {name} admits only the nodes and private networks; \"0.0.0.0:{published}:{target}\" \
+                 opens it to all"
+            );
+            self.notice_once(&name, &text, true);
+        }
         for warning in spec_warnings(self.state, &spec).chain(spec.ineffective_warnings()) {
             self.notice_once(&name, &warning, true);
         }

@@ -65,6 +65,9 @@ fn fault_of(target: &pb::StackRevision) -> Option<&'static str> {
     }
 }
 
+/// How a user ends the confinement that a rollback keeps.
+const RELEASE: &str = "\"x-skep: {confine: false}\" in a deploy releases it";
+
 /// Plans the changes that restore the services of the target revision. The optional argument
 /// `ended` is the outcome to record for the current revision.
 pub(super) fn restore(
@@ -95,6 +98,7 @@ pub(super) fn restore(
         if let Some(image) = lost_image(state, &spec, live.map(|live| &live.spec)).filter(|_| ended.is_none()) {
             draft.refuse(&name, &RolloutError::LostImage { name: name.clone(), image });
         }
+        let stays_confined = mark.is_some() && !spec.task.is_confined();
         if let Some(mark) = &mark {
             mark.write(&mut spec.task.container.labels);
         }
@@ -102,6 +106,9 @@ pub(super) fn restore(
             put_login(follower.spec(), &mut spec.routes);
         }
         keep_scaled_replicas(live.map(last_autoscaled_spec), &mut spec);
+        if ended.is_none() {
+            draft.keep_open_ports(&mut spec);
+        }
         // Revisions of earlier releases have their steps as services.
         if steps.contains(name.as_str()) && spec.task.restart.condition != RestartCondition::Any {
             draft.make_job(&mut spec);
@@ -111,6 +118,9 @@ pub(super) fn restore(
             spec = live.spec.clone();
         }
         draft.put_service(spec);
+        if stays_confined {
+            draft.notice_for(&name, &format!("service {name} stays confined; {RELEASE}"));
+        }
         if let Some(image) = skipped {
             draft.notice_for(&name, &image.earlier());
         }

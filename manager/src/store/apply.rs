@@ -381,7 +381,7 @@ impl<'a> ApplyContext<'a> {
         let ingress = self.state.objects.ingress;
         let before = self.state.objects.set(key, object.map(Arc::new));
         if ingress != self.state.objects.ingress {
-            self.state.networks.record_ingress_network();
+            self.state.networks.record_data_path();
         }
         self.push_undo(UndoEntry::Object(key, before));
         self.effects.changed.objects.insert(key);

@@ -20,6 +20,11 @@ use super::task_table::Handle;
 impl State {
     /// Replaces or removes the cluster object. Returns the old object.
     pub(super) fn set_cluster(&mut self, cluster: Option<Arc<Cluster>>) -> Option<Arc<Cluster>> {
+        let settings =
+            |cluster: &Option<Arc<Cluster>>| cluster.as_ref().map(|it| (it.spec.encryption, it.feature_level));
+        if settings(&self.cluster) != settings(&cluster) {
+            self.networks.record_data_path();
+        }
         std::mem::replace(&mut self.cluster, cluster)
     }
 

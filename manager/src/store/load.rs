@@ -5,7 +5,7 @@
 //! these totals, so the leader needs no loop for it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use skep_proto::model::{Moment, Node, NodeId, NodeState, ServiceId};
 use skep_proto::pb;
@@ -43,6 +43,9 @@ const DISK_NAMES_BYTES_MAX: usize = 1_024;
 /// Maximum number of silent peers, and of deaf ports, that are kept of one report.
 const DEAD_PATHS_MAX: usize = 16;
 
+/// Maximum number of refused connections that are kept of one report.
+const REFUSED_MAX: usize = 64;
+
 /// Kills for memory are new if the nodes have reported none for this time.
 const KILLS_PAUSE_MS: u64 = 3_600_000;
 
@@ -65,6 +68,8 @@ pub struct ClusterLoad {
     silences: BTreeSet<(u32, u32, NodeId)>,
     /// The silent edges of all reports: the number of their node, and the node that reports it.
     silent_edges: BTreeSet<(u32, NodeId)>,
+    /// The refused connections of all reports.
+    refused: BTreeSet<(ServiceId, SocketAddr, NodeId)>,
 }
 
 #[derive(Debug)]
@@ -80,6 +85,8 @@ struct KeptReport {
     silent_edges: Vec<u32>,
     lost_address: Option<IpAddr>,
     closed_ports: Vec<u32>,
+    has_working_tunnel: bool,
+    refused: Vec<(ServiceId, SocketAddr)>,
     services: Box<[(ServiceId, MeasuredLoad)]>,
     memory_kills: Vec<(ServiceId, u64)>,
 }
@@ -201,6 +208,17 @@ impl ClusterLoad {
         state.nodes().filter(|node| is_cut_off(node)).map(|node| node.id).collect()
     }
 
+    /// Returns whether test packets of a node have passed the tunnel.
+    pub(crate) fn has_working_tunnel(&self, node: NodeId) -> bool {
+        self.reports.get(&node).is_some_and(|it| it.has_working_tunnel)
+    }
+
+    /// Returns the targets that the confined tasks of a service have recently tried in vain.
+    pub(crate) fn refused_targets(&self, service: ServiceId) -> BTreeSet<SocketAddr> {
+        let later = self.refused.range((service, (Ipv4Addr::UNSPECIFIED, 0).into(), NodeId::new(0))..);
+        later.take_while(|it| it.0 == service).map(|it| it.1).collect()
+    }
+
     /// Returns the ports of routes that the firewall of a node closes.
     pub(crate) fn closed_ports(&self, node: NodeId) -> Vec<u32> {
         self.reports.get(&node).map(|it| it.closed_ports.clone()).unwrap_or_default()
@@ -236,6 +254,10 @@ impl ClusterLoad {
         self.silences.extend(silent_peers.iter().map(|peer| (peer.number, peer.port, node)));
         let silent_edges = Vec::from_iter(paths.clone().flat_map(|it| &it.silent_edges).take(DEAD_PATHS_MAX).copied());
         self.silent_edges.extend(silent_edges.iter().map(|number| (*number, node)));
+        let read = |it: &pb::RefusedTarget| Some((ServiceId::from_bytes(&it.service).ok()?, it.target.parse().ok()?));
+        let refused = report.refused.iter().filter_map(read).filter(|(service, _)| services.contains_key(service));
+        let refused: Vec<_> = refused.take(REFUSED_MAX).collect();
+        self.refused.extend(refused.iter().map(|(service, target)| (*service, *target, node)));
         self.reports.insert(
             node,
             KeptReport {
@@ -246,6 +268,8 @@ impl ClusterLoad {
                 short_since,
                 silent_peers,
                 silent_edges,
+                refused,
+                has_working_tunnel: report.has_working_tunnel,
                 lost_address: report.lost_address.parse().ok(),
                 closed_ports: report.closed_ports.iter().take(DEAD_PATHS_MAX).copied().collect(),
                 deaf_ports: paths.flat_map(|it| &it.deaf_ports).take(DEAD_PATHS_MAX).copied().collect(),
@@ -272,6 +296,9 @@ impl ClusterLoad {
         }
         for number in report.silent_edges {
             self.silent_edges.remove(&(number, node));
+        }
+        for (service, target) in report.refused {
+            self.refused.remove(&(service, target, node));
         }
         for (service, count) in report.memory_kills {
             self.services.entry(service).or_default().memory_kills -= count;

@@ -91,6 +91,8 @@ pub struct NetworkIndex {
     /// The node with each number. Its description is kept, because every other node may need it.
     peers: BTreeMap<u16, (NodeId, pb::NetworkPeer)>,
     numbers: BTreeMap<NodeId, u16>,
+    /// The nodes whose data path has a public address.
+    public: BTreeSet<NodeId>,
     /// The services that have ingress ports or routes. For each service, the map has the number of ready
     /// tasks on each node.
     ingress: BTreeMap<ServiceId, BTreeMap<NodeId, u32>>,
@@ -239,6 +241,11 @@ impl NetworkIndex {
         self.peers.get(&number).map_or_else(unused, |(_, peer)| peer.clone())
     }
 
+    /// Returns whether the traffic between some nodes may cross the internet.
+    pub(crate) fn has_public_node(&self) -> bool {
+        !self.public.is_empty()
+    }
+
     /// Returns the node number that is assigned to a node.
     #[must_use]
     pub fn number(&self, node: NodeId) -> Option<u16> {
@@ -270,8 +277,8 @@ impl NetworkIndex {
         self.ingress.keys().next().copied()
     }
 
-    /// Records that the ingress network was created or removed. All nodes must be notified.
-    pub(super) fn record_ingress_network(&mut self) {
+    /// Records that the ingress network or the use of the tunnel has changed. All nodes must be notified.
+    pub(super) fn record_data_path(&mut self) {
         self.position += 1;
         self.audience.is_everybody = true;
     }
@@ -293,14 +300,20 @@ impl NetworkIndex {
         if before.map(describe_peer) == after.map(describe_peer) {
             return;
         }
+        let had_public = self.has_public_node();
         if let Some(node) = before {
+            self.public.remove(&node.id);
             self.peers.remove(&node.status.number);
             self.numbers.remove(&node.id);
         }
         if let Some(node) = after {
             self.peers.insert(node.status.number, (node.id, describe_peer(node)));
             self.numbers.insert(node.id, node.status.number);
+            if node.data_path_address().is_some_and(skep_common::address::is_public) {
+                self.public.insert(node.id);
+            }
         }
+        self.audience.is_everybody |= had_public != self.has_public_node();
         let Some(node) = after.or(before) else { return };
         self.add_to_journal(SharedSetting::Peer(node.status.number));
         // The swarm may have just ceased to be small.

@@ -46,8 +46,10 @@ fn choose(wanted: &PortConfig, left: &mut Vec<PortConfig>) -> PortConfig {
     if !is_ingress(wanted) || wanted.published != 0 {
         return *wanted;
     }
-    let same = |port: &PortConfig| PortConfig { published: 0, ..*port } == *wanted;
-    left.iter().position(same).map_or(*wanted, |position| left.remove(position))
+    let same = |port: &PortConfig| PortConfig { published: 0, is_private: wanted.is_private, ..*port } == *wanted;
+    left.iter()
+        .position(same)
+        .map_or(*wanted, |position| PortConfig { is_private: wanted.is_private, ..left.remove(position) })
 }
 
 fn is_ingress(port: &PortConfig) -> bool {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use prost::Message;
 use skep_proto::model::data::is_shared_filesystem;
-use skep_proto::model::{Cluster, Moment, Mount, MountKind, Node, NodeState, Service};
+use skep_proto::model::follow::TOKEN_PREFIX;
+use skep_proto::model::{ApiToken, Cluster, Moment, Mount, MountKind, Node, NodeState, Service};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupTargetMode};
 
@@ -45,6 +46,26 @@ impl State {
     /// Ends the logins of a restored state, because an admin may have ended some since the backup.
     pub(crate) fn end_logins(&mut self) {
         self.api_tokens.retain(|_, token| token.rule_name().is_none());
+    }
+
+    /// Removes the tokens and rules that a later state of the same swarm lacks, and returns their names.
+    pub fn end_tokens_missing_in(&mut self, later: &Self) -> Vec<String> {
+        // A follower that returns needs its token.
+        let is_removed =
+            |token: &ApiToken| later.api_token(token.id).is_none() && !token.name.starts_with(TOKEN_PREFIX);
+        let removed = self.api_tokens().filter(|token| is_removed(token) && token.rule_name().is_none());
+        let names = removed.map(|token| token.name.clone()).collect();
+        self.api_tokens.retain(|_, token| !is_removed(token));
+        self.login_rules.retain(|id, _| later.api_token(*id).is_some());
+        names
+    }
+
+    /// Replaces the join tokens of a restored state, because an admin may have rotated them since the backup.
+    pub(crate) fn replace_join_tokens(&mut self, renew: impl Fn(&str) -> String) {
+        let Some(mut cluster) = self.cluster().map(|it| Cluster::clone(it)) else { return };
+        (cluster.worker_token, cluster.manager_token) = (renew(&cluster.worker_token), renew(&cluster.manager_token));
+        cluster.grants.clear();
+        self.set_cluster(Some(Arc::new(cluster)));
     }
 
     /// Adds a backup target to a restored state, or replaces it.

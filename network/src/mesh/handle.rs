@@ -310,6 +310,13 @@ impl Mesh {
         devices.into_iter().filter_map(sample).collect()
     }
 
+    /// Returns whether this machine has no reason to doubt its encrypted tunnel.
+    #[must_use]
+    pub fn has_intact_tunnel(&self) -> bool {
+        let state = self.0.state.lock();
+        state.is_complete && state.tunnel.problem().is_none()
+    }
+
     /// Forgets the desired state, and removes all objects of the mesh from the kernel. This
     /// includes objects that an earlier process has created. The mesh can be used again afterwards.
     ///

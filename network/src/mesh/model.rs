@@ -50,6 +50,8 @@ pub struct LocalPeer {
     pub port: u16,
     /// The network between the ingress devices. All peers must use the same values.
     pub ingress: IngressNetwork,
+    /// Whether the encrypted tunnel runs and gets test packets, although no network may use it.
+    pub tests_tunnel: bool,
 }
 
 /// The network over which peers forward the connections to ingress ports.

@@ -31,6 +31,7 @@ const ALONE: LocalPeer = LocalPeer {
     address: IpAddr::V4(Ipv4Addr::LOCALHOST),
     port: DEFAULT_PORT,
     ingress: IngressNetwork::RESERVED,
+    tests_tunnel: false,
 };
 
 /// Number of periodic checks after which a failed part is retried.
@@ -241,7 +242,9 @@ impl MeshState {
         access: &mut LinkAccess<'_>,
         pass: &mut Pass<'_>,
     ) -> Result<Option<Transport>, &'static str> {
-        let is_needed = self.local.ingress.is_encrypted || self.overlays.specs().any(|overlay| overlay.is_encrypted);
+        let is_needed = self.local.tests_tunnel
+            || self.local.ingress.is_encrypted
+            || self.overlays.specs().any(|overlay| overlay.is_encrypted);
         let spec = clear.ok().flatten().filter(|_| is_needed).map(|outer| TunnelSpec {
             number: self.local.number,
             listen: SocketAddr::new(outer.source, self.local.tunnel_port()),
@@ -351,7 +354,8 @@ impl MeshState {
             if !local.ingress.is_encrypted && (has_ports || any.contains(&peer)) {
                 paths.push((path.clone(), SocketAddr::from((local.ingress.address(peer), 0))));
             }
-            let uses_tunnel = encrypted.contains(&peer) || (local.ingress.is_encrypted && has_ports);
+            let is_tested = local.tests_tunnel && (has_ports || any.contains(&peer));
+            let uses_tunnel = is_tested || encrypted.contains(&peer) || (local.ingress.is_encrypted && has_ports);
             if let Some(tunnel) = self.tunnel.index().filter(|_| uses_tunnel) {
                 let (port, wanted_size) = (local.tunnel_port(), underlay.tunnel_mtu());
                 let target = SocketAddrV6::new(tunnel_address(peer), 0, 0, tunnel);

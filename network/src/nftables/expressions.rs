@@ -355,6 +355,20 @@ impl Expressions {
         self.then("nat", &numbers([(1, 1), (2, family(version).into()), (3, DATA), (5, port)]))
     }
 
+    /// Translates the destination to the address of the input interface.
+    pub(crate) fn redirect(self) -> Self {
+        self.then("redir", &Attributes::new())
+    }
+
+    pub(crate) fn translate_source(self, address: Ipv4Addr) -> Self {
+        self.constant(&address.octets()).then("nat", &numbers([(1, 0), (2, family(IpVersion::V4).into()), (3, DATA)]))
+    }
+
+    /// Adds the loaded value to a set with a timeout, or restarts its time.
+    pub(crate) fn remember(self, set: SetSpec) -> Self {
+        self.then("dynset", &Attributes::new().text(1, &set.name).be32(3, 1).be32(4, DATA))
+    }
+
     pub(crate) fn masquerade(self) -> Self {
         self.then("masq", &Attributes::new())
     }

@@ -125,8 +125,10 @@ impl TableId {
 
     /// Creates a set. A set with a `size` never grows, and holds at most that many elements.
     pub(crate) fn add_set(&self, set: impl Into<SetSpec>, size: Option<u32>) -> Message {
-        let SetSpec { name, key, value, host_order, anonymous } = set.into();
-        let flags = anonymous.map_or(0, |_| NFT_SET_ANONYMOUS | NFT_SET_CONSTANT) | value.map_or(0, |_| NFT_SET_MAP);
+        let SetSpec { name, key, value, host_order, anonymous, timeout } = set.into();
+        let flags = anonymous.map_or(0, |_| NFT_SET_ANONYMOUS | NFT_SET_CONSTANT)
+            | value.map_or(0, |_| NFT_SET_MAP)
+            | timeout.map_or(0, |_| NFT_SET_TIMEOUT | NFT_SET_EVAL);
         // The set's user data tells `nft` the byte order of the elements. Each user data entry has
         // a type, a length and a value.
         let host_order = (0..).zip(host_order).filter(|(_, is_host)| *is_host);
@@ -138,6 +140,8 @@ impl TableId {
             let list = list.text(NFTA_SET_NAME, &name).be32(NFTA_SET_ID, anonymous.unwrap_or(0));
             let list = list.be32(NFTA_SET_FLAGS, flags).be32(NFTA_SET_KEY_TYPE, key.0).be32(NFTA_SET_KEY_LEN, key.1);
             let list = if notes.is_empty() { list } else { list.bytes(NFTA_SET_USERDATA, &notes) };
+            let millis = timeout.map(|time| (time.as_secs() * 1_000).to_be_bytes());
+            let list = millis.iter().fold(list, |list, millis| list.bytes(NFTA_SET_TIMEOUT, millis));
             let description = size.map(|size| Attributes::new().be32(NFTA_SET_DESC_SIZE, size));
             let list = description.iter().fold(list, |list, description| list.nest(NFTA_SET_DESC, description));
             value

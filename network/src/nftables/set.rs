@@ -1,6 +1,7 @@
 //! Describes sets and maps, and encodes their keys and values.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use super::IpVersion;
 use super::expressions::protocol_number;
@@ -51,11 +52,13 @@ pub(crate) struct SetSpec {
     pub(crate) host_order: [bool; 2],
     /// The number that identifies an anonymous set within its batch.
     pub(crate) anonymous: Option<u32>,
+    /// If set, rules add the elements, and these expire after this time.
+    pub(crate) timeout: Option<Duration>,
 }
 
 impl SetSpec {
     pub(crate) fn new(name: impl Into<String>, key: DataType, value: Option<DataType>) -> Self {
-        Self { name: name.into(), key, value, host_order: [false; 2], anonymous: None }
+        Self { name: name.into(), key, value, host_order: [false; 2], anonymous: None, timeout: None }
     }
 
     /// Describes a constant map from the numbers 0, 1, 2, ... to values. The map belongs to one

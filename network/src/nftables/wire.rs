@@ -63,6 +63,9 @@ pub(super) const NFTA_GEN_ID: u16 = 1;
 pub(super) const NFT_SET_ANONYMOUS: u32 = 0x1;
 pub(super) const NFT_SET_CONSTANT: u32 = 0x2;
 pub(super) const NFT_SET_MAP: u32 = 0x8;
+pub(super) const NFT_SET_TIMEOUT: u32 = 0x10;
+pub(super) const NFT_SET_EVAL: u32 = 0x20;
+pub(super) const NFTA_SET_TIMEOUT: u16 = 11;
 
 pub(super) const NF_DROP: i32 = 0;
 pub(super) const NF_ACCEPT: i32 = 1;

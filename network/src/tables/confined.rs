@@ -9,12 +9,16 @@
 //!   map members { 02:42:ac:1d:00:02 : goto reach-… }
 //!   chain arriving (hook prerouting, priority mangle) { for new packets from the gateway bridge, look up @members }
 //!   chain reach-… { accept the allowed targets; goto closed, or for a sealed container: accept DNS; refuse }
+//!   chain detour, chain disguise { requests for routes reach the edge of this node, from a reserved address }
+//!   chain refuse { remember the target in @refused; reject }
 //!   chain closed { accept ICMP and DNS; refuse link-local services; accept routes; refuse the nodes }
 //! }
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use ipnet::IpNet;
 use skep_common::reach::{Reach, ReachTarget};
@@ -28,8 +32,8 @@ use crate::fingerprint::fingerprint;
 use crate::netlink_socket::is_missing;
 use crate::nftables::IpVersion::{self, V4, V6};
 use crate::nftables::{
-    Bytes, Chain, DESTINATION_PORT, DataType, Expressions, ICMP, ICMPV6, INPUT_NAME, MANGLE, PREROUTING, PROTOCOL,
-    PacketField, SOURCE_HARDWARE, SetSpec, TCP, TableFamily, TableId, UDP, destination, rule,
+    Bytes, Chain, DESTINATION_PORT, DSTNAT, DataType, Expressions, ICMP, ICMPV6, INPUT, INPUT_NAME, MANGLE, PREROUTING,
+    PROTOCOL, PacketField, SOURCE_HARDWARE, SRCNAT, SetSpec, TCP, TableFamily, TableId, UDP, destination, rule,
 };
 
 /// The link-local ranges, and the services of Amazon, Alibaba, Azure and Google outside of them.
@@ -38,11 +42,20 @@ const CLOUD_SERVICES: [&str; 6] =
 
 const DNS_PORT: u16 = 53;
 
+/// The table remembers a refused connection for this time, and at most so many. Further ones are only refused.
+const REFUSED_TIME: Duration = Duration::from_secs(600);
+const REFUSED_MAX: u32 = 1_024;
+
+/// The edge of this node sees confined containers at this reserved address, so that they pass no `allow` of a route.
+const STRANGER: Ipv4Addr = Ipv4Addr::new(247, 91, 0, 2);
+
 /// The type of an address of another machine. *Source:* `RTN_UNICAST`.
 const ELSEWHERE: u32 = 1;
 
 const CLOSED: &str = "closed";
 const REFUSE: &str = "refuse";
+
+pub(super) type Elements = BTreeSet<(Bytes, Bytes)>;
 
 /// The targets of each confined container, by its hardware address on the gateway bridge.
 pub(crate) type ConfinedMembers = BTreeMap<[u8; 6], Reach>;
@@ -54,6 +67,8 @@ pub struct ClosedNodes {
     pub addresses: BTreeSet<IpAddr>,
     /// The TCP ports that stay open.
     pub route_ports: Vec<u16>,
+    /// Whether the edge of this node listens on these ports.
+    pub serves_routes: bool,
 }
 
 /// The desired state of the table, apart from its members.
@@ -80,6 +95,12 @@ pub(crate) enum ConfinedRule {
     /// Closes the addresses of this machine, broadcasts and multicasts.
     CloseMachine,
     CloseNodes(IpVersion),
+    /// Leads a request for a route on another node to the edge of this one. The other would see the address of this node.
+    ToOwnEdge(IpVersion, u16),
+    /// Gives a request for the edge the source [`STRANGER`].
+    Disguise(u16),
+    AcceptUnconfined,
+    Remember(IpVersion),
     Goto(&'static str),
     Reset,
     Refuse(IpVersion),
@@ -90,7 +111,23 @@ fn members() -> SetSpec {
     SetSpec::new("members", DataType::HARDWARE, Some(DataType::CHAIN))
 }
 
-fn nodes(version: IpVersion) -> SetSpec {
+fn cloud_services() -> impl Iterator<Item = IpNet> {
+    CLOUD_SERVICES.into_iter().map(|text| text.parse().expect("the constant has networks"))
+}
+
+fn refused(version: IpVersion) -> SetSpec {
+    let key = DataType::HARDWARE.and(DataType::PORT).and(DataType::address(version));
+    SetSpec { timeout: Some(REFUSED_TIME), ..SetSpec::new(format!("refused{}", version as u8), key, None) }
+}
+
+/// Reads a key of [`refused`]. Each part is padded to four bytes.
+fn refusal(key: &[u8]) -> Option<([u8; 6], SocketAddr)> {
+    let (port, address) = (u16::from_be_bytes(*key.get(8..)?.first_chunk()?), key.get(12..)?);
+    let address = <[u8; 4]>::try_from(address).map(IpAddr::from).or(<[u8; 16]>::try_from(address).map(IpAddr::from));
+    Some((*key.first_chunk()?, (address.ok()?, port).into()))
+}
+
+pub(super) fn nodes(version: IpVersion) -> SetSpec {
     SetSpec::new(format!("nodes{}", version as u8), DataType::address(version), None)
 }
 
@@ -121,6 +158,16 @@ impl ConfinedRule {
             Self::CloseNodes(version) => {
                 rule().version(*version).load(&[destination(*version)]).within(nodes(*version)).goto(REFUSE)
             }
+            Self::ToOwnEdge(version, number) => {
+                let to_node = port(rule().version(*version), TCP, *number).load(&[destination(*version)]);
+                to_node.within(nodes(*version)).redirect()
+            }
+            Self::Disguise(number) => port(rule().version(V4), TCP, *number).translate_source(STRANGER),
+            Self::AcceptUnconfined => rule().load(&[SOURCE_HARDWARE]).outside(members()).accept(),
+            Self::Remember(version) => {
+                let key = [SOURCE_HARDWARE, DESTINATION_PORT, destination(*version)];
+                rule().version(*version).equal(PROTOCOL, &[TCP]).load(&key).remember(refused(*version))
+            }
             Self::Goto(chain) => rule().goto(chain),
             Self::Reset => rule().reset(),
             Self::Refuse(version) => rule().version(*version).refuse(*version),
@@ -144,15 +191,26 @@ impl ConfinedTable {
         let route_ports = self.nodes.as_ref().map_or(&[80, 443][..], |nodes| &nodes.route_ports);
         let mut closed =
             vec![AcceptProtocol(ICMP), AcceptProtocol(ICMPV6), AcceptPort(UDP, DNS_PORT), AcceptPort(TCP, DNS_PORT)];
-        closed.extend(CLOUD_SERVICES.map(|text| CloseNetwork(text.parse().expect("the constant has networks"))));
+        closed.extend(cloud_services().map(CloseNetwork));
         closed.extend(route_ports.iter().map(|port| AcceptPort(TCP, *port)));
         closed.extend([CloseMachine, CloseNodes(V4), CloseNodes(V6)]);
         let arriving = vec![AcceptOtherInterface(self.bridge.clone()), AcceptKnown, Dispatch];
         let mut chains = Chains::from([
             ("arriving".to_owned(), Chain::hooked(PREROUTING, MANGLE, all(arriving))),
             (CLOSED.to_owned(), Chain::plain(all(closed))),
-            (REFUSE.to_owned(), Chain::plain(all(vec![Reset, Refuse(V4), Refuse(V6), Discard]))),
+            (
+                REFUSE.to_owned(),
+                Chain::plain(all(vec![Remember(V4), Remember(V6), Reset, Refuse(V4), Refuse(V6), Discard])),
+            ),
         ]);
+        if self.nodes.as_ref().is_some_and(|nodes| nodes.serves_routes) {
+            let mut detour = vec![AcceptOtherInterface(self.bridge.clone()), AcceptUnconfined];
+            let mut disguise = detour.clone();
+            detour.extend(route_ports.iter().flat_map(|port| [ToOwnEdge(V4, *port), ToOwnEdge(V6, *port)]));
+            disguise.extend(route_ports.iter().copied().map(Disguise));
+            chains.insert("detour".to_owned(), Chain::hooked(PREROUTING, DSTNAT, all(detour)));
+            chains.insert("disguise".to_owned(), Chain::hooked(INPUT, SRCNAT, all(disguise)));
+        }
         for reach in &self.lists {
             let accept = |target: &ReachTarget| match target.port {
                 Some(_) => vec![AcceptTarget(*target, Some(TCP)), AcceptTarget(*target, Some(UDP))],
@@ -179,13 +237,48 @@ impl Table {
     pub(crate) fn set_closed_nodes(&mut self, nodes: ClosedNodes) {
         if self.confined.nodes.as_ref() != Some(&nodes) {
             self.confined.nodes = Some(nodes);
-            self.is_repaired &= self.confined.lists.is_empty();
+            self.is_repaired = false;
         }
     }
 
-    fn read_confined(&mut self, set: SetSpec) -> BTreeSet<(Bytes, Bytes)> {
-        let table = self.confined_id();
+    pub(super) fn read_set(&mut self, table: &TableId, set: SetSpec) -> Elements {
         self.socket().and_then(|socket| table.read_elements(socket, set)).into_iter().flatten().flatten().collect()
+    }
+
+    /// Returns the sets with the addresses of the nodes.
+    pub(super) fn node_sets(&self) -> [(SetSpec, Option<Elements>); 2] {
+        [V4, V6].map(|version| {
+            let elements = |known: &ClosedNodes| {
+                let addresses = known.addresses.iter().filter(|it| IpVersion::of(**it) == version);
+                addresses.map(|address| (octets(*address), Bytes::new())).collect()
+            };
+            (nodes(version), self.confined.nodes.as_ref().map(elements))
+        })
+    }
+
+    /// Replaces a table if it differs, or removes it if there are no chains. A set without elements keeps those in the kernel.
+    pub(super) fn repair_with_sets(
+        &mut self,
+        table: &TableId,
+        chains: &Chains,
+        sets: Vec<(SetSpec, Option<Elements>)>,
+    ) -> io::Result<()> {
+        let mut is_right = self.has_rules(table, chains);
+        let mut messages = table.remove();
+        if !chains.is_empty() {
+            messages.push(table.add());
+            messages.extend(chains.iter().map(|(name, chain)| table.add_chain(name, chain.hook.as_ref())));
+            for (set, elements) in sets {
+                let found = self.read_set(table, set.clone());
+                is_right &= elements.as_ref().is_none_or(|elements| *elements == found);
+                messages.push(table.add_set(set.clone(), set.timeout.and(Some(REFUSED_MAX))));
+                messages.extend(table.add_elements(set, elements.unwrap_or(found)));
+            }
+            for (name, chain) in chains {
+                messages.extend(chain.rules.iter().map(|it| table.add_rule(name, &it.expressions(0), Some(&it.tag()))));
+            }
+        }
+        if is_right { Ok(()) } else { self.send(&messages).map_err(|(_, source)| source) }
     }
 
     /// Replaces the table if it differs from the desired state.
@@ -193,35 +286,29 @@ impl Table {
         if wanted.values().any(|targets| !self.confined.lists.contains(targets)) {
             self.confined.lists = wanted.values().cloned().collect();
         }
-        let (table, chains) = (self.confined_id(), self.confined.chains());
-        let mut is_right = self.has_rules(&table, &chains);
-        let mut messages = table.remove();
-        if !chains.is_empty() {
-            let member = |(mac, targets): (&[u8; 6], &Reach)| (mac.to_vec(), chain_name(targets).into_bytes());
-            let mut sets = vec![(members(), Some(wanted.iter().map(member).collect::<BTreeSet<_>>()))];
-            for version in [V4, V6] {
-                let elements = |known: &ClosedNodes| {
-                    let addresses = known.addresses.iter().filter(|it| IpVersion::of(**it) == version);
-                    addresses.map(|address| (octets(*address), Bytes::new())).collect()
-                };
-                sets.push((nodes(version), self.confined.nodes.as_ref().map(elements)));
-            }
-            messages.push(table.add());
-            messages.extend(chains.iter().map(|(name, chain)| table.add_chain(name, chain.hook.as_ref())));
-            for (set, elements) in sets {
-                let found = self.read_confined(set.clone());
-                is_right &= elements.as_ref().is_none_or(|elements| *elements == found);
-                messages.push(table.add_set(set.clone(), None));
-                messages.extend(table.add_elements(set, elements.unwrap_or(found)));
-            }
-            for (name, chain) in &chains {
-                messages.extend(chain.rules.iter().map(|it| table.add_rule(name, &it.expressions(0), Some(&it.tag()))));
+        let member = |(mac, targets): (&[u8; 6], &Reach)| (mac.to_vec(), chain_name(targets).into_bytes());
+        let mut sets = vec![(members(), Some(wanted.iter().map(member).collect()))];
+        sets.extend(self.node_sets());
+        sets.extend([V4, V6].map(|version| (refused(version), None)));
+        let repaired = self.repair_with_sets(&self.confined_id(), &self.confined.chains(), sets);
+        repaired.map_err(|source| self.change_error("set the rules for confined containers", source))
+    }
+
+    /// Returns the recently refused connections, each with the hardware address of its container.
+    pub(crate) fn refused_connections(&mut self) -> Vec<([u8; 6], SocketAddr)> {
+        let mut found = Vec::new();
+        if !self.confined.lists.is_empty() {
+            for set in [V4, V6].map(refused) {
+                found.extend(self.read_set(&self.confined_id(), set).iter().filter_map(|(key, _)| refusal(key)));
             }
         }
-        if is_right {
-            return Ok(());
-        }
-        self.send(&messages).map_err(|(_, source)| self.change_error("set the rules for confined containers", source))
+        found
+    }
+
+    /// Returns whether the rules keep a confined container from this address of another machine.
+    pub(crate) fn closes(&self, address: IpAddr) -> bool {
+        cloud_services().any(|network| network.contains(&address))
+            || self.confined.nodes.as_ref().is_some_and(|nodes| nodes.addresses.contains(&address))
     }
 
     /// Adds a container. `all` returns all members, for the case that the table must be replaced.
@@ -231,9 +318,8 @@ impl Table {
         all: impl FnOnce() -> ConfinedMembers,
     ) -> Result<(), NetworkError> {
         if self.lacks_bridge_filter {
-            let source = std::io::Error::other(
-                "the kernel lacks the module nft_meta_bridge; install it, and restart the daemon",
-            );
+            let source =
+                io::Error::other("the kernel lacks the module nft_meta_bridge; install it, and restart the daemon");
             return Err(self.change_error("confine a container", source));
         }
         let messages = self.confined_id().add_elements(members(), [(mac, chain_name(targets))]);

@@ -6,6 +6,7 @@ use ipnet::IpNet;
 
 use super::anti_spoofing::{AllowedFrame, PortRule};
 use super::confined::ConfinedRule;
+use super::private_ports::PrivateRule;
 use crate::Protocol;
 use crate::bridge::{GROUP, octets};
 use crate::fingerprint::fingerprint;
@@ -139,6 +140,8 @@ pub(crate) enum Rule {
     AcceptFrame(AllowedFrame),
     /// A rule for confined containers.
     Confined(ConfinedRule),
+    /// A rule of the table for private ports.
+    Private(PrivateRule),
 }
 
 impl Rule {
@@ -205,6 +208,7 @@ impl Rule {
             Self::Port(port) => port.condition().discard(),
             Self::AcceptFrame(frame) => frame.condition().accept(),
             Self::Confined(confined) => confined.expressions(),
+            Self::Private(private) => private.expressions(),
         }
     }
 }

@@ -246,7 +246,15 @@ impl TryFrom<pb::PortConfig> for PortConfig {
         let target = port(part.target, "the container's port", 1)?;
         let published = port(part.published, "the published port", 0)?;
         let bind_address = optional_address(&part.bind_address, "the address of a published port")?;
-        Ok(Self { protocol, target, published, mode, bind_address, local_only: part.local_only })
+        Ok(Self {
+            protocol,
+            target,
+            published,
+            mode,
+            bind_address,
+            local_only: part.local_only,
+            is_private: part.is_private,
+        })
     }
 }
 
@@ -274,6 +282,7 @@ impl From<&PortConfig> for pb::PortConfig {
             mode: mode.into(),
             bind_address: optional_text(part.bind_address),
             local_only: part.local_only,
+            is_private: part.is_private,
         }
     }
 }

@@ -161,6 +161,8 @@ pub struct ClusterSpec {
     pub autolock: bool,
     /// Whether a user has declined the automatic backup target.
     pub declines_automatic_target: bool,
+    /// Whether the traffic between nodes with public addresses is encrypted.
+    pub encryption: crate::pb::DataPathEncryption,
     /// Dangerous options that new service containers must not use.
     pub denied: DeniedOptions,
     /// Timing of Raft.
@@ -230,6 +232,7 @@ impl Default for ClusterSpec {
             heartbeat: Duration::from_secs(1),
             daemon_grace: DAEMON_GRACE_DEFAULT,
             declines_automatic_target: false,
+            encryption: Default::default(),
             certificate_life: Duration::from_secs(90 * 24 * 3600),
             autolock: false,
             denied: DeniedOptions::default(),

@@ -21,6 +21,9 @@ pub const REACH_LABEL: &str = "skep.confine.reach";
 /// The label with the value `host` on a confined container that keeps the ids of the node.
 pub const USERNS_LABEL: &str = "skep.confine.userns";
 
+/// The entry of `allowed` in a request for a token that is not confined. It is not stored.
+pub const UNCONFINED: &str = "unconfined";
+
 /// The engine label of a node that can also map ids.
 pub const FULL: &str = "full";
 
@@ -106,6 +109,17 @@ impl TaskSpec {
             (has_file_server, "a volume on a file server"),
         ];
         cases.into_iter().find(|(is_used, _)| *is_used).map(|(_, option)| option)
+    }
+}
+
+impl pb::ApiRights {
+    /// Confines a new deployer, unless the request has [`UNCONFINED`].
+    pub fn confine_by_default(&mut self) {
+        if let Some(position) = self.allowed.iter().position(|it| it == UNCONFINED) {
+            self.allowed.remove(position);
+        } else if self.role() == pb::ApiRole::Deployer {
+            self.allowed.push(Allowance::Confined.to_string());
+        }
     }
 }
 

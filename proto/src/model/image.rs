@@ -42,6 +42,9 @@ pub fn is_of_stack(repository: &str, stack: &str) -> bool {
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '_']))
 }
 
+/// The label of a template with the images that another stack has pulled with its login, separated by commas.
+pub const UNPROVEN_LABEL: &str = "skep.template.unproven-images";
+
 /// The start of the name under which a node stores the build of a limited token. So the build replaces
 /// no image of the node.
 pub const TOKEN_BUILD_PREFIX: &str = "stacks.invalid/";

@@ -42,6 +42,7 @@ pub mod data_mark;
 pub mod database;
 pub mod digest;
 pub mod disconnect;
+pub mod exposure;
 pub mod file;
 pub mod file_template;
 pub mod follow;

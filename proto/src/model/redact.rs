@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-const HIDDEN: &str = "<hidden>";
+use skep_common::mask::{HIDDEN, passwords};
 
 /// A shorter value stays, because it is part of most texts.
 const VALUE_BYTES_MIN: usize = 4;
@@ -19,10 +19,10 @@ const OWN_VARIABLES: [&str; 4] = ["SKEP_SERVICE", "SKEP_TASK", "SKEP_SLOT", "SKE
 /// Hides the passwords in URLs, and the values in `variables`, which have the form `NAME=VALUE`.
 #[must_use]
 pub fn without_secrets(output: &str, variables: &[String]) -> String {
-    let mut secrets: Vec<Range<usize>> = passwords(output).collect();
+    let mut secrets: Vec<Range<usize>> = passwords(output.as_bytes()).collect();
     let pairs = variables.iter().filter_map(|it| it.split_once('=')).filter(|(name, _)| !OWN_VARIABLES.contains(name));
     for line in pairs.flat_map(|(_, value)| value.lines()) {
-        let values = passwords(line).map(|place| &line[place]).chain([line.trim()]);
+        let values = passwords(line.as_bytes()).map(|place| &line[place]).chain([line.trim()]);
         secrets.extend(values.filter(|it| it.len() >= VALUE_BYTES_MIN).flat_map(|value| places(output, value)));
     }
     secrets.sort_by_key(|place| place.start);
@@ -42,17 +42,6 @@ fn places<'a>(text: &'a str, value: &'a str) -> impl Iterator<Item = Range<usize
         let is_inner = text[..place.start].ends_with(char::is_alphanumeric)
             || text[place.end..].starts_with(char::is_alphanumeric);
         !is_inner || place.len() >= INNER_BYTES_MIN
-    })
-}
-
-/// Returns the places of the passwords in the URLs of a text. A password may contain `@` and `/`.
-fn passwords(text: &str) -> impl Iterator<Item = Range<usize>> + '_ {
-    text.match_indices("://").filter_map(move |(at, mark)| {
-        let url = text[at + mark.len()..].split(char::is_whitespace).next()?.split("://").next()?;
-        let (user, password) = url.rsplit_once('@')?.0.split_once(':')?;
-        let is_port = password.split_once('/').is_some_and(|(port, _)| port.parse::<u16>().is_ok());
-        let start = at + mark.len() + user.len() + 1;
-        (!is_port && !user.contains(['/', '[']) && !password.is_empty()).then_some(start..start + password.len())
     })
 }
 

@@ -257,13 +257,15 @@ pub struct PortConfig {
     /// If `true`, a node does not forward connections on this ingress port to other nodes. A node
     /// without a ready task then refuses the connections.
     pub local_only: bool,
+    /// Whether the port admits only the nodes and private networks.
+    pub is_private: bool,
 }
 
 impl PortConfig {
     /// Returns a port that is open on all addresses.
     #[must_use]
     pub const fn new(protocol: Protocol, target: u16, published: u16, mode: PublishMode) -> Self {
-        Self { protocol, target, published, mode, bind_address: None, local_only: false }
+        Self { protocol, target, published, mode, bind_address: None, local_only: false, is_private: false }
     }
 
     /// Returns whether the two ports have addresses that do not overlap, and are otherwise

@@ -47,6 +47,6 @@ pub use options::{
 pub use skep_common::ContainerId;
 pub use skep_network::{Protocol, PublishedPort};
 pub use spec::{
-    BlockLimit, BlockLimitKind, Confinement, ContainerExit, ContainerInfo, ContainerSpec, ContainerStatus, Resources,
-    RuntimeConfig, STOP_GRACE_MAX, SelinuxLabels, default_hostname,
+    BlockLimit, BlockLimitKind, ContainerExit, ContainerInfo, ContainerSpec, ContainerStatus, Resources, RuntimeConfig,
+    STOP_GRACE_MAX, SecurityModules, SelinuxLabels, default_hostname,
 };

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use skep_common::mask::SecretValues;
 use skep_common::reach::{Reach, ReachTarget};
 
 use super::ContainerId;
@@ -270,6 +271,20 @@ pub struct LogExtras {
     pub buffer_bytes: Option<u64>,
     /// Name of the image for tags and the journal. Empty means [`super::ContainerSpec::image`].
     pub image_name: String,
+    /// If set, the log hides the secrets in the variables, and the content of the files that are mounted from these paths.
+    pub secret_files: Option<Vec<PathBuf>>,
+}
+
+impl super::ContainerSpec {
+    /// Returns the secrets that the log hides. Reads their files.
+    #[must_use]
+    pub fn secret_values(&self) -> Option<SecretValues> {
+        let (files, mut values) = (self.log_extras.secret_files.as_ref()?, SecretValues::default());
+        values.add_variables(&self.env);
+        values.forget_parts_of(&self.log_extras.image_name);
+        files.iter().flat_map(std::fs::read).for_each(|content| values.add(&content));
+        Some(values)
+    }
 }
 
 impl LogExtras {

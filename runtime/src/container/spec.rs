@@ -176,7 +176,7 @@ pub struct ContainerSpec {
 
 /// The restrictions that the security modules of the kernel apply to a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Confinement {
+pub struct SecurityModules {
     /// Name of the AppArmor profile.
     pub apparmor: Option<String>,
     /// The SELinux labels.

@@ -8,7 +8,7 @@ use super::RuntimeError;
 use super::create::file_error;
 use super::host_setup::{base_layer, step_base_layer};
 use super::runtime::Runtime;
-use crate::container::{Confinement, ContainerId, ContainerSpec, MountSource, NamespaceMode, OptionError};
+use crate::container::{ContainerId, ContainerSpec, MountSource, NamespaceMode, OptionError, SecurityModules};
 use crate::rootfs::OverlayDirs;
 use crate::security::apparmor::{DEFAULT_PROFILE, INIT_PROFILE};
 use crate::security::modules::{SelinuxSupport, relabel};
@@ -18,7 +18,7 @@ impl Runtime {
     /// Returns the profile and the labels with which a container was created, or `None` if the
     /// container does not exist.
     #[must_use]
-    pub fn confinement(&self, id: &ContainerId) -> Option<Confinement> {
+    pub fn confinement(&self, id: &ContainerId) -> Option<SecurityModules> {
         self.registry.get(id).ok().map(|container| container.record.confinement.clone())
     }
 
@@ -42,8 +42,8 @@ impl Runtime {
         &self,
         id: &ContainerId,
         spec: &ContainerSpec,
-    ) -> Result<Confinement, OptionError> {
-        Ok(Confinement { apparmor: self.choose_profile(spec)?, selinux: self.choose_labels(id, spec)? })
+    ) -> Result<SecurityModules, OptionError> {
+        Ok(SecurityModules { apparmor: self.choose_profile(spec)?, selinux: self.choose_labels(id, spec)? })
     }
 
     fn choose_profile(&self, spec: &ContainerSpec) -> Result<Option<String>, OptionError> {

@@ -42,7 +42,13 @@ pub(crate) fn log_config(
     };
     let json = spec.log_extras.json.as_ref().map(|json| json_file(id, dir, values.attributes(json, &spec.labels)));
     let json = json.transpose().map_err(failed)?;
-    Ok(LogConfig { files: Some(files), receiver, json, buffer_bytes: spec.log_extras.buffer_bytes })
+    Ok(LogConfig {
+        files: Some(files),
+        receiver,
+        json,
+        buffer_bytes: spec.log_extras.buffer_bytes,
+        secrets: spec.secret_values(),
+    })
 }
 
 fn json_file(id: &ContainerId, dir: &Path, attributes: BTreeMap<String, String>) -> Result<JsonFile, LogOptionError> {

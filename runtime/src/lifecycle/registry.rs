@@ -18,8 +18,8 @@ use super::hold::HoldState;
 use super::shim_connection::ShimConnection;
 use crate::cgroup::ControlGroup;
 use crate::container::{
-    Confinement, ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, NetworkMode, PublishedPort,
-    Resources, RuntimeConfig, default_hostname,
+    ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, NetworkMode, PublishedPort, Resources,
+    RuntimeConfig, SecurityModules, default_hostname,
 };
 use crate::security::id_range::IdRange;
 use crate::shim::protocol::{ProcessId, ShimReply, ShimRequest, file};
@@ -43,7 +43,7 @@ pub(crate) struct ContainerRecord {
     pub(crate) connections: Connections,
     /// The AppArmor profile and the SELinux labels.
     #[serde(default)]
-    pub(crate) confinement: Confinement,
+    pub(crate) confinement: SecurityModules,
     pub(crate) created_ms: u64,
     /// The parent of the container's cgroups. The next daemon may have another parent. The records
     /// of releases lack this field.

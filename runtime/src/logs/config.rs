@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use skep_common::mask::SecretValues;
 
 use super::codec::FileLimits;
 
@@ -21,6 +22,9 @@ pub struct LogConfig {
     /// Size of the buffer for the receiver in the non-blocking mode. `None` means the blocking mode.
     #[serde(default)]
     pub buffer_bytes: Option<u64>,
+    /// If set, these values and the passwords in URLs are hidden.
+    #[serde(default)]
+    pub secrets: Option<SecretValues>,
 }
 
 /// A log file in the format of Docker's driver `json-file`.

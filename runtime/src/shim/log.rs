@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::event::PollFd;
+use skep_common::mask::{MaskedStream, SecretMask};
 
 use crate::logs::file::LogWriter;
 use crate::logs::forward::LogForwarder;
@@ -15,6 +16,7 @@ use crate::logs::{LineSplitter, LogConfig, Stream};
 pub(super) struct ContainerLog {
     /// One splitter for each output stream.
     splitters: [LineSplitter; 2],
+    masks: Option<[MaskedStream; 2]>,
     files: Option<FileWriter>,
     receiver: Option<Box<LogForwarder>>,
 }
@@ -30,6 +32,7 @@ impl ContainerLog {
         let forwarder = |to| LogForwarder::new(to, std::process::id()).with_buffer(config.buffer_bytes);
         Self {
             splitters: [Stream::Stdout, Stream::Stderr].map(LineSplitter::new),
+            masks: config.secrets.as_ref().map(SecretMask::new).map(|mask| [mask.clone(), mask].map(MaskedStream::new)),
             files: config.files.map(|limits| match &config.json {
                 Some(json) => FileWriter::Json(JsonWriter::open(json.clone(), limits)),
                 None => FileWriter::Compact(LogWriter::open(dir, limits)),
@@ -44,7 +47,8 @@ impl ContainerLog {
             return;
         }
         let mut records = Vec::new();
-        self.splitters[stream].push(chunk, now_ns(), &mut records);
+        let masked = self.masks.as_mut().map(|masks| masks[stream].pass(chunk));
+        self.splitters[stream].push(masked.as_deref().unwrap_or(chunk), now_ns(), &mut records);
         self.store(&records);
     }
 
@@ -52,6 +56,9 @@ impl ContainerLog {
     /// short time for the log receiver to accept the remaining lines.
     pub(super) fn finish(&mut self) {
         let mut records = Vec::new();
+        for (mask, splitter) in self.masks.iter_mut().flatten().zip(&mut self.splitters) {
+            splitter.push(&mask.pass(&[]), now_ns(), &mut records);
+        }
         self.splitters.iter_mut().for_each(|splitter| splitter.finish(now_ns(), &mut records));
         self.store(&records);
         if let Some(receiver) = &mut self.receiver {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::protocol::ProcessId;
-use crate::container::Confinement;
+use crate::container::SecurityModules;
 use crate::rootfs::RootExtras;
 use crate::security::ProcessLimit;
 use crate::security::id_range::IdRange;
@@ -155,10 +155,10 @@ impl ShimOptions {
 
     /// Returns the AppArmor profile and the SELinux labels.
     #[must_use]
-    pub fn confinement(&self) -> Confinement {
+    pub fn confinement(&self) -> SecurityModules {
         let labels = self.process_label.clone().zip(self.root.mount_label.clone());
         let selinux = labels.map(|(process, mount)| SelinuxLabels { process, mount });
-        Confinement { apparmor: self.apparmor.clone(), selinux }
+        SecurityModules { apparmor: self.apparmor.clone(), selinux }
     }
 
     /// Returns whether the filter must be loaded as the last step. This is necessary if the filter

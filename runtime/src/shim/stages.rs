@@ -160,7 +160,7 @@ impl InitStage {
             Self::CreateVolumes => "create the image's volumes",
             Self::EnterWorkdir => "enter the working directory",
             Self::MakeRootReadonly => "make the root filesystem read-only",
-            Self::LimitBounding => "limit the capability bounding set",
+            Self::LimitBounding => "set the limits for processes and capabilities",
             Self::SetLimits => "set the limits for processes",
             Self::LoadFilter | Self::LoadCustomFilter => "load the system call filter",
             Self::ChangeUser => "change to the user",

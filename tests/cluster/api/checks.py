@@ -86,7 +86,7 @@ def defaults():
     wait("reader")
     assert get("reader").spec.task.container.image_digest
     replies = control.ServiceLogs(c.ServiceLogsRequest(refs=["reader"]))
-    assert [line.data for reply in replies for line in reply.lines] == [b"readable"]
+    assert [line.data for reply in replies for line in reply.lines] == [b"<hidden>"]
 
     create("yearly", replicated_job={}, job={"schedule": {"cron": "0 12 1 7 *", "timezone": "Europe/Berlin"}})
     moved = update(control, "yearly", lambda spec: setattr(spec.job.schedule, "timezone", "Asia/Tokyo"))

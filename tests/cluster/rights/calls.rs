@@ -18,7 +18,7 @@ const CALLS: [(&str, &str); 5] = [
         "viewer",
         "ListBackupTargets ListVolumeBackups ListSnapshots GetBackupJob Followers/ListFollowers \
          Followers/GetFollowerLog \
-         LogIn ListLoginPages GetCaller GetCertificateSettings ListProblems GetCluster ListNodes GetNode WatchNode GetService ListServices GetServiceHistory WatchService \
+         LogIn LogOut ListLoginPages GetCaller GetCertificateSettings ListProblems GetCluster ListNodes GetNode WatchNode GetService ListServices GetServiceHistory WatchService \
          ListRoutes RouteLogs GetEdgeSettings ListPastLines ListFailedRequests ListSamples ListTimeline \
          GetTask ListTasks GetObject ListObjects WatchObjects WatchStack ListClusterVolumes ListVolumeMoves \
          GetServiceUsage WatchChanges WaitForService WaitForStack ServiceLogs Local/Info",

@@ -26,7 +26,7 @@ pub struct FolderQuery {
     /// The cleaned patterns of `.dockerignore`.
     pub excludes: Vec<String>,
     /// The needed paths, which may have wildcards. The list must have them with their content,
-    /// their parents and the targets of their symbolic links, and may have more. Empty means all.
+    /// their parents and the targets of their symbolic links, and may have more. Empty, or `.`, means all.
     pub paths: Vec<String>,
 }
 

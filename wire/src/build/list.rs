@@ -23,6 +23,29 @@ pub fn list_folder(root: &Path, query: &FolderQuery) -> io::Result<Vec<FolderEnt
     list_at(&|path| root.join(path), query)
 }
 
+impl FolderQuery {
+    /// Returns whether the build needs the whole folder.
+    #[must_use]
+    pub fn wants_all(&self) -> bool {
+        self.paths.is_empty() || self.paths.iter().any(|path| path == ".")
+    }
+
+    /// Returns whether a source of the build, or an exception of its ignore file, names this very file.
+    #[must_use]
+    pub fn names(&self, file: &Path) -> bool {
+        let exceptions = self.excludes.iter().filter_map(|pattern| pattern.strip_prefix('!'));
+        let mut patterns = self.paths.iter().map(String::as_str).chain(exceptions);
+        patterns.any(|pattern| {
+            let names = Vec::from_iter(pattern.split('/').filter(|name| !["", "."].contains(name)));
+            let matches =
+                |(name, part): (&&str, &OsStr)| Wildcard::new(name).is_ok_and(|it| it.matches(Path::new(part)));
+            names.len() == file.iter().count()
+                && names.last().is_some_and(|name| !name.trim_matches(['*', '.']).is_empty())
+                && names.iter().zip(file).all(matches)
+        })
+    }
+}
+
 fn list_at(place_of: &dyn Fn(&Path) -> PathBuf, query: &FolderQuery) -> io::Result<Vec<FolderEntry>> {
     let filter = PathFilter::new(&query.excludes).map_err(io::Error::other)?;
     let started_ns = i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
@@ -35,7 +58,7 @@ fn list_at(place_of: &dyn Fn(&Path) -> PathBuf, query: &FolderQuery) -> io::Resu
         names: BTreeMap::new(),
     };
     let everything = [String::new()];
-    for path in if query.paths.is_empty() { &everything[..] } else { &query.paths } {
+    for path in if query.wants_all() { &everything[..] } else { &query.paths } {
         lister.add_matches(Path::new(""), &path.split('/').collect::<Vec<_>>())?;
     }
     let mut first_paths = BTreeMap::new();

@@ -4,17 +4,40 @@
 use skep_image::registry::{CredentialStore, PullRequest, RegistryError, SearchError};
 use skep_image::{ImageError, parse_reference};
 use skep_image_reference::ImageReference;
-use skep_proto::model::image::digest_in;
+use skep_proto::model::image::{UNPROVEN_LABEL, digest_in};
 use skep_proto::model::{ContainerSpec, TaskId};
 
 use super::RuntimeExecutor;
 use crate::executor::cluster_images::ExchangeError;
 use crate::executor::container::pinned_or_own;
 use crate::executor::image_copy::CopyError;
-use crate::order::FaultKind;
+use crate::order::{FaultKind, TaskOrder};
 use crate::sys::ExecError;
 
 impl RuntimeExecutor {
+    /// Fails unless the registry gives the task each image that this node may have for another stack.
+    pub(super) async fn prove_access(&self, order: &TaskOrder) -> Result<(), ExecError> {
+        let names = order.template.service_labels.get(UNPROVEN_LABEL).into_iter().flat_map(|list| list.split(','));
+        for name in names.filter_map(|name| ImageReference::parse(name).ok()) {
+            let key = (order.template.service, name.to_string());
+            if self.proven_images.lock().contains(&key) {
+                continue;
+            }
+            let credentials = self.supervisor.manager.login(order.task, name.registry()).await;
+            if let Err(error) = self.registries.resolve(&name, credentials.as_ref()).await {
+                let source =
+                    if error.needs_login() { MissingImage::Login(error) } else { MissingImage::Registry(error) };
+                return Err(ExecError {
+                    action: "use the image of another stack",
+                    kind: FaultKind::Task,
+                    source: Box::new(source),
+                });
+            }
+            self.proven_images.lock().insert(key);
+        }
+        Ok(())
+    }
+
     /// Makes sure that this node has the image of `container`. Pulls the image only if it is
     /// missing. If the pull from a registry fails, falls back to a local image with the same name.
     pub(super) async fn fetch_one_image(&self, task: TaskId, container: &ContainerSpec) -> Result<(), ExecError> {

@@ -167,11 +167,7 @@ impl RuntimeExecutor {
             }
             None => {
                 let output = self.last_line(id).await;
-                Err(with_output(
-                    format!("it exited with {}", exit.code),
-                    &output,
-                    &self.supervisor.variables(id.as_str()),
-                ))
+                Err(with_output(format!("it exited with {}", exit.code), &output, &self.supervisor.spec(id.as_str())))
             }
         }
     }

@@ -47,8 +47,7 @@ impl RuntimeExecutor {
         let details = self.containers.get(container_id(&self.runtime, task).as_str()).ok()?;
         let last = details.health?.log.pop().filter(|result| result.exit_code != 0);
         let is_overdue = age >= patience(details.config.health.as_ref()?.time_to_fail());
-        let failure =
-            last.map(|it| with_output("the health check fails".to_owned(), &it.output, &details.config.spec.env));
+        let failure = last.map(|it| with_output("the health check fails".to_owned(), &it.output, &details.config.spec));
         let is_news = is_overdue || (failure.is_some() && age >= QUIET_TIME);
         is_news.then(|| pb::SlowStart { task: task.to_bytes(), check_failure: failure.unwrap_or_default(), is_overdue })
     }

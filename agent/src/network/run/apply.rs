@@ -13,6 +13,7 @@ use ipnet::IpNet;
 use parking_lot::Mutex;
 use skep_edge::{EDGE_WORD, Edge};
 use skep_network::NetworkSpec;
+use skep_network::mesh::PortSample;
 use skep_proto::chain::chain;
 use skep_proto::model::digest::PartDigests;
 use skep_proto::model::network::USED_RANGES_MAX;
@@ -139,6 +140,7 @@ impl NodeNetworks {
             self.0.runtime.network().close_nodes(skep_runtime::network::ClosedNodes {
                 addresses: nodes.addresses.iter().filter_map(|text| text.parse().ok()).collect(),
                 route_ports: nodes.route_ports.iter().filter_map(|port| u16::try_from(*port).ok()).collect(),
+                serves_routes: nodes.serves_routes,
             });
         }
         let mut wanted = self.0.wanted.lock();
@@ -188,18 +190,33 @@ impl NodeNetworks {
         self.0.wanted.lock().view.networks.values().map(|network| pb::Object::from(&network.object)).collect()
     }
 
-    /// Sends test packets to a few peers, calls their edges, and returns the lasting faults.
-    pub(crate) async fn dead_paths(&self) -> Option<pb::DeadPaths> {
+    /// Sends test packets to a few peers, calls their edges, and returns the lasting faults. Also returns whether
+    /// a tunnel that is only tested works.
+    pub(crate) async fn dead_paths(&self) -> (Option<pb::DeadPaths>, bool) {
         let tested = self.0.wanted.lock().view.edge_peers().following(TESTED_PEERS_MAX);
         let packets = self.blocking(|shared| {
             let is_up = |peer: u16| shared.wanted.lock().view.peers.get(&u32::from(peer)).is_some_and(|it| !it.down);
-            let samples = shared.runtime.mesh().sample_paths(TESTED_PEERS_MAX, is_up);
-            shared.paths.lock().observe(&samples)
+            let own = shared.wanted.lock().view.data_path.clone().unwrap_or_default();
+            let mut samples = shared.runtime.mesh().sample_paths(TESTED_PEERS_MAX, is_up);
+            let mut has_working_tunnel = false;
+            // A tunnel that is only tested makes no node unreachable.
+            if own.tunnel_use() == pb::TunnelUse::Tested {
+                let is_clear = |sample: &PortSample| u32::from(sample.port) == own.port;
+                has_working_tunnel = shared.runtime.mesh().has_intact_tunnel()
+                    && samples.iter().all(|sample| is_clear(sample) || sample.silent.is_empty());
+                samples.retain(is_clear);
+            }
+            (shared.paths.lock().observe(&samples), has_working_tunnel)
         });
-        let (paths, silent) = tokio::join!(packets, self.0.edge.silent_among(&tested));
+        let ((paths, has_working_tunnel), silent) = tokio::join!(packets, self.0.edge.silent_among(&tested));
         let silent_edges = self.0.paths.lock().observe_edges(silent);
         self.0.edge.lose(tested.iter().filter(|(number, _)| silent_edges.contains(number)).map(|(_, edge)| *edge));
-        if silent_edges.is_empty() { paths } else { Some(pb::DeadPaths { silent_edges, ..paths.unwrap_or_default() }) }
+        let paths = if silent_edges.is_empty() {
+            paths
+        } else {
+            Some(pb::DeadPaths { silent_edges, ..paths.unwrap_or_default() })
+        };
+        (paths, has_working_tunnel)
     }
 
     /// Returns this node's public key for encrypted networks.
@@ -318,6 +335,10 @@ impl SharedNetworks {
                 mesh.set_starting_backends(&network, &owner, &starting);
             }
             TrafficSetting::Names { zone, owner, records } => names.set_records(&zone, &owner, records),
+            TrafficSetting::PrivatePorts(ports) => {
+                let ports = ports.into_iter().map(|(protocol, number)| (runtime_protocol(protocol), number)).collect();
+                network.set_private_ingress(ports).map_err(|error| chain(&error).to_string())?;
+            }
             TrafficSetting::Port((protocol, number), port) => mesh.set_port(runtime_protocol(protocol), number, port),
             TrafficSetting::HostPort((protocol, number), port) => {
                 mesh.set_host_port(runtime_protocol(protocol), number, port);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use skep_common::delay::DoublingDelay;
 use skep_network::EndpointSpec;
 use skep_proto::model::network::overlays;
-use skep_proto::model::{NetworkContent, ObjectId, PortConfig, Protocol, PublishMode, ServiceId, TaskId};
+use skep_proto::model::{ObjectId, PortConfig, Protocol, PublishMode, ServiceId, TaskId};
 use skep_runtime::container::NetworkMode;
 use skep_runtime::{ContainerInfo, ContainerSpec};
 use tokio::net::TcpStream;
@@ -298,7 +298,7 @@ impl SharedNetworks {
             return Err(ConnectTaskError::Node(problem));
         }
         let wanted = self.wanted.lock();
-        let is_encrypted = wanted.view.content(network).is_some_and(NetworkContent::is_encrypted);
+        let is_encrypted = wanted.view.is_encrypted(network);
         let spec = wanted.view.endpoint_spec(network, key).ok_or(ConnectTaskError::NoAddress(network))?;
         drop(wanted);
         if let Some((chosen, available)) = spec.network.mtu.map(|chosen| (chosen, self.runtime.mesh().underlay_mtu()))

@@ -46,8 +46,8 @@ pub(super) struct SettingFlags {
     /// Allow the hosts below this wildcard, and give them one certificate, which needs an NS record; '' ends the sharing
     #[arg(long, value_name = "*.DOMAIN")]
     pub(super) wildcard: Option<String>,
-    /// Confine the stacks: their code is nobody on the nodes, and reaches no port there (default: true for new
-    /// previews)
+    /// Confine the stacks: their code is nobody on the nodes, and reaches no port there (default: true for a new
+    /// follower)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     confine: Option<bool>,
     /// Put all routes behind the passwords in this secret; '' removes them

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use skep_engine::container::{ContainerDetails, ContainerState, HealthState};
-use skep_runtime::container::Confinement;
+use skep_runtime::container::SecurityModules;
 use skep_runtime::logs::json;
 use skep_runtime::{ContainerId, Runtime};
 use skep_wire::bodies::{
@@ -67,7 +67,7 @@ pub(crate) fn with_paths(
 }
 
 /// Adds the AppArmor profile and the SELinux labels of the container's current run.
-pub(crate) fn with_confinement(mut answer: ContainerInspect, confinement: Confinement) -> ContainerInspect {
+pub(crate) fn with_confinement(mut answer: ContainerInspect, confinement: SecurityModules) -> ContainerInspect {
     if let Some(profile) = confinement.apparmor {
         answer.app_armor_profile = profile;
     }

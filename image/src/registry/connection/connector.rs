@@ -55,6 +55,12 @@ pub(in crate::registry) enum RegistryConnectError {
     /// The connection would not be encrypted, and the settings do not allow this.
     #[error("the connection would not be encrypted; to allow this, start the daemon with --insecure-registry {0}")]
     Unencrypted(String),
+    /// The caller may not reach this address.
+    #[error(
+        "this build is confined, so it reaches no port of a node and no metadata service; an admin can add \
+         `--allow 'reach={0}'` to its follower or token"
+    )]
+    Closed(SocketAddr),
     /// No address of the server accepts a connection.
     #[error("no connection is possible")]
     Tcp(#[source] Box<dyn Error + Send + Sync>),
@@ -164,6 +170,16 @@ impl ConnectorInner {
         let proxy = self.proxy(&url);
         let next = proxy.as_ref().map_or(&url, Intercept::uri);
         let addresses = self.addresses.look_up(host(next), port(next)).await?;
+        if let Some(admitted) = &self.settings.admitted {
+            // A proxy may know a name that this machine does not.
+            let targets = match proxy {
+                Some(_) => self.addresses.look_up(host(&url), port(&url)).await.unwrap_or_default(),
+                None => addresses.clone(),
+            };
+            if let Some(closed) = targets.iter().find(|target| !admitted.0(**target)) {
+                return Err(RegistryConnectError::Closed(*closed));
+            }
+        }
         // A proxy looks up the name itself, so this machine does not know the server's addresses.
         let is_insecure = self.is_insecure(&url, if proxy.is_some() { &[] } else { &addresses });
         let connector = http_connector(addresses);

@@ -49,7 +49,7 @@ pub(super) fn get(store: &Store) -> Result<pb::ClusterReply, ApiError> {
 
 /// Changes the settings of the cluster.
 pub(super) async fn update(store: &Store, request: pb::UpdateClusterRequest) -> Result<pb::ClusterReply, ApiError> {
-    let spec = ClusterSpec::try_from(required(request.spec, "update cluster request", "spec")?)?;
+    let mut spec = ClusterSpec::try_from(required(request.spec, "update cluster request", "spec")?)?;
     if request.version == 0 {
         return Err(ApiError::NoVersion { what: "the swarm".to_owned() });
     }
@@ -59,6 +59,9 @@ pub(super) async fn update(store: &Store, request: pb::UpdateClusterRequest) -> 
     }
     if spec.overlay != cluster.spec.overlay {
         return Err(ApiError::OverlaySettings);
+    }
+    if spec.encryption == pb::DataPathEncryption::Unspecified {
+        spec.encryption = cluster.spec.encryption;
     }
     (cluster.meta.version, cluster.spec) = (request.version, spec);
     cluster.lock = cluster.lock.with_enabled(spec.autolock, new_unlock_key());

@@ -30,13 +30,14 @@ pub(in crate::guard) struct Expected<'a> {
 #[derive(Debug)]
 pub(in crate::guard) struct Identity(Value);
 
-/// Returns a value as text, or each entry of a list.
+/// Returns a value as text, each entry of a list, or each key of an object.
 fn texts(value: &Value) -> Vec<String> {
     match value {
         Value::Array(all) => all.iter().flat_map(texts).collect(),
         Value::String(text) => vec![text.clone()],
         Value::Number(_) | Value::Bool(_) => vec![value.to_string()],
-        Value::Null | Value::Object(_) => Vec::new(),
+        Value::Object(all) => all.keys().cloned().collect(),
+        Value::Null => Vec::new(),
     }
 }
 

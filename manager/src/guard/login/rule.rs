@@ -25,12 +25,14 @@ const LIFE_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Maximum size of a rule in bytes. A larger one is refused.
 const RULE_BYTES_MAX: usize = 64 << 10;
 
-/// A stranger at a public issuer can get any value of these claims, also by making a user start its pipeline.
-const OPEN_CLAIMS: &str = "iss aud azp email_verified name given_name family_name nickname locale ref ref_type \
-    ref_path ref_protected base_ref head_ref sha environment environment_protected environment_action deployment_tier \
-    event_name pipeline_source workflow job_workflow_ref job_workflow_sha workflow_sha ci_config_sha repository_visibility project_visibility \
-    runner_environment user_access_level user_id user_login user_email actor actor_id ci_config_ref_uri job_source \
-    job_project_id job_project_path job_namespace_id job_namespace_path run_number run_attempt runner_id";
+/// These claims name a user, a group or a project that the issuer has given to one owner. A stranger may get any value
+/// of another claim, such as a branch or a name of their choice.
+const OWNER_CLAIMS: &str = "sub email oid tid hd groups groups_direct roles realm_access.roles repository repository_id \
+    repository_owner repository_owner_id enterprise enterprise_id workflow_ref project_id project_path namespace_id \
+    namespace_path organization_id organization_slug pipeline_id";
+
+/// Only the admins of an issuer assign these.
+const ROLE_ENDS: [&str; 4] = [".roles", ":roles", "/roles", ":groups"];
 
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
@@ -49,18 +51,19 @@ fn names(rule: &pb::LoginRule) -> impl Iterator<Item = &str> {
     rule.claims.iter().filter_map(|claim| Some(claim.split_once('=')?.0))
 }
 
-fn is_open(name: &str) -> bool {
-    OPEN_CLAIMS.split(' ').any(|open| open == name)
+fn names_owner(name: &str) -> bool {
+    OWNER_CLAIMS.split(' ').any(|known| known == name) || ROLE_ENDS.iter().any(|end| name.ends_with(end))
 }
 
 /// Returns whether a caller may pass an identity token. GitLab gives the groups of a user to each pipeline that
 /// this user starts, also in the project of a stranger.
 pub(in crate::guard) fn admits_pipelines(rule: &pb::LoginRule) -> bool {
-    !names(rule).all(|name| is_open(name) || name == "groups_direct")
+    names(rule).all(|name| name != "groups_direct")
+        || names(rule).any(|name| names_owner(name) && name != "groups_direct")
 }
 
-/// Checks the parts of a new rule that need no request.
-pub(in crate::guard) fn checked(rule: pb::LoginRule) -> Result<pb::LoginRule, LoginError> {
+/// Checks the parts of a new rule that need no request. The user says that the claims in `trusted` name an owner.
+pub(in crate::guard) fn checked(rule: pb::LoginRule, trusted: &[String]) -> Result<pb::LoginRule, LoginError> {
     let refuse = |why: String| Err(LoginError::Rule(why));
     if rule.encoded_len() > RULE_BYTES_MAX {
         return refuse(format!("it exceeds {RULE_BYTES_MAX} bytes; use a group, or several rules"));
@@ -78,10 +81,10 @@ pub(in crate::guard) fn checked(rule: pb::LoginRule) -> Result<pb::LoginRule, Lo
             ));
         }
     }
-    if names(&rule).all(is_open) {
+    if !names(&rule).any(|name| names_owner(name) || trusted.iter().any(|it| it == name)) {
         return refuse(
             "any user of the issuer could log in; add a claim that only yours have, such as --claim repository_id=ID, \
-             project_id=ID, groups=GROUP or email=ADDRESS"
+             project_id=ID, groups=GROUP or email=ADDRESS, or vouch for another one with --trust-claim NAME"
                 .to_owned(),
         );
     }
@@ -117,10 +120,11 @@ pub(in crate::guard) fn discovered(
     match url("authorization_endpoint").zip(url("token_endpoint")).filter(|_| !rule.client_id.is_empty()) {
         None => rule.client_id.clear(),
         Some((page, token_url)) => {
-            // Many issuers send a claim such as `groups` only for a scope of the same name.
             let usual = ["email", "profile"].into_iter().filter(|it| lists("scopes_supported", it) != Some(false));
-            let named = names(&rule).filter(|it| lists("scopes_supported", it) == Some(true));
-            let scopes = Vec::from_iter(usual.chain(named).chain(["openid"]).collect::<BTreeSet<_>>()).join(" ");
+            let scopes = Vec::from_iter(
+                usual.chain(rule.scopes.iter().map(String::as_str)).chain(["openid"]).collect::<BTreeSet<_>>(),
+            )
+            .join(" ");
             stored.page_url = format!(
                 "{page}{}response_type=code&code_challenge_method=S256&client_id={}&scope={}",
                 if page.contains('?') { '&' } else { '?' },

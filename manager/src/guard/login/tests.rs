@@ -45,13 +45,18 @@ fn rule_needs_https_and_a_claim_that_strangers_lack() {
         (rule("groups=a=b"), "accepted"),
         (rule(""), "any user of the issuer"),
         (rule("ref=refs/heads/main event_name=push actor=me runner_environment=x"), "any user of the issuer"),
+        (rule("preferred_username=ann"), "any user of the issuer"),
+        (rule("repo_property_tier=production ref=refs/heads/main"), "any user of the issuer"),
+        (rule("pipeline_slug=deploy build_branch=main"), "any user of the issuer"),
+        (rule("urn:zitadel:iam:org:project:roles=ops"), "accepted"),
+        (rule("team=ops"), "accepted"),
         (rule("groups"), "lacks a name or a value"),
         (rule("repository_id="), "lacks a name or a value"),
         (rule("email=*@example.com"), "is a pattern"),
         (pb::LoginRule { issuer: "http://id.test".to_owned(), ..rule("sub=1") }, "https://"),
         (pb::LoginRule { login_ms: u64::MAX, ..rule("sub=1") }, "24 hours"),
     ] {
-        assert_result(checked(rule.clone()), expected, rule);
+        assert_result(checked(rule.clone(), &["team".to_owned()]), expected, rule);
     }
 }
 
@@ -81,7 +86,7 @@ fn discovery_decides_the_spelling_of_the_issuer_and_the_login_page() {
     });
     assert_eq!(
         found(page).unwrap().page_url,
-        "https://id.test/auth?p=1&response_type=code&code_challenge_method=S256&client_id=a%20b&scope=email%20groups%20openid"
+        "https://id.test/auth?p=1&response_type=code&code_challenge_method=S256&client_id=a%20b&scope=email%20openid"
     );
 }
 

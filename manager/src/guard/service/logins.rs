@@ -22,8 +22,9 @@ const CODE_BYTES_MAX: usize = 16 << 10;
 
 impl Guard {
     pub(super) async fn add_rule(&self, request: pb::CreateLoginRuleRequest) -> Result<pb::LoginRule, Status> {
-        let pb::CreateLoginRuleRequest { rule, rights, valid_for_ms, client_secret } = request;
-        let rule = login::checked(rule.unwrap_or_default())?;
+        let pb::CreateLoginRuleRequest { rule, mut rights, valid_for_ms, client_secret, trusted_claims } = request;
+        rights.iter_mut().for_each(pb::ApiRights::confine_by_default);
+        let rule = login::checked(rule.unwrap_or_default(), &trusted_claims)?;
         let name = rule.name.clone();
         // The secret of this token is dropped.
         let (bearer, token) = self.new_token(pb::CreateApiTokenRequest { name: name.clone(), rights, valid_for_ms })?;

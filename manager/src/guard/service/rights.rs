@@ -84,7 +84,9 @@ impl Rights for Guard {
         &self,
         request: Request<pb::CreateApiTokenRequest>,
     ) -> RpcResult<pb::CreateApiTokenReply> {
-        let (bearer, token) = self.new_token(self.on_manager(request)?)?;
+        let mut request = self.on_manager(request)?;
+        request.rights.iter_mut().for_each(pb::ApiRights::confine_by_default);
+        let (bearer, token) = self.new_token(request)?;
         let reply = pb::CreateApiTokenReply { token: Some((&token).into()), text: bearer.to_string() };
         self.change_tokens(vec![Change::CreateApiToken(Box::new(token))]).await?;
         Ok(Response::new(reply))
@@ -136,6 +138,17 @@ impl Rights for Guard {
     async fn log_in(&self, request: Request<pb::LogInRequest>) -> RpcResult<pb::CreateApiTokenReply> {
         let call = call_of(&request);
         self.add_login(&call, self.on_manager(request)?).await.map(Response::new)
+    }
+
+    async fn log_out(&self, request: Request<pb::LogOutRequest>) -> RpcResult<pb::LogOutReply> {
+        let actor = call_of(&request).actor.clone();
+        self.on_manager(request)?;
+        if let Actor::Token(token) = actor
+            && token.rule_name().is_some()
+        {
+            self.change_tokens(vec![Change::RemoveApiToken(token.id)]).await?;
+        }
+        Ok(Response::new(pb::LogOutReply {}))
     }
 
     async fn list_audit(&self, request: Request<pb::ListAuditRequest>) -> RpcResult<Self::ListAuditStream> {

@@ -30,8 +30,7 @@ use skep_proto::pb::{self, StackState};
 
 use super::advance::{abandoned, advance};
 use super::deploy::{deploy, remove, service_problem};
-use super::draft::{change_of, outcome, removal};
-use super::objects::NAME_LABEL;
+use super::draft::removal;
 use super::rollback::rollback;
 use crate::api::changes::plan_version;
 use crate::fixture::network::create_network;

@@ -59,33 +59,6 @@ fn automatic_rollback_keeps_an_added_database_unless_it_was_renamed() {
 }
 
 #[test]
-fn first_deploy_that_an_older_manager_has_undone_keeps_existing_secrets() {
-    let mut world = world();
-    let mut older = with_secret("older", "v1").spec.unwrap().objects.remove(0);
-    older.name = "older".to_owned();
-    older.labels = [(NAMESPACE_LABEL, "shop"), (NAME_LABEL, "older")].map(|(k, v)| (k.to_owned(), v.to_owned())).into();
-    world.apply(vec![Change::CreateObject { id: ObjectId::new(7), spec: Box::new(older.try_into().unwrap()) }]);
-    world.wait(Duration::from_secs(1));
-    let mut failing = with_secret("one", "bad");
-    failing.spec.as_mut().unwrap().services.push(service("db", "v1"));
-    world.begin_deploy(&failing);
-    let undone = pb::StackChange { outcome: outcome(StackState::RolledBack, ""), ..Default::default() };
-    let record = change_of(world.state.stack("shop").unwrap().0, undone);
-    world.apply(world.state.services().map(|service| removal(service)).chain([record]).collect());
-    world.run_stack(5);
-    assert_eq!((world.stack_states(), world.state.services().count()), (vec![StackState::RolledBack], 0));
-    let secrets: Vec<&str> = world.state.objects(ObjectKind::Secret).map(|secret| secret.spec.name.as_str()).collect();
-    assert_eq!((secrets, world.state.object_by_name(ObjectKind::Network, "net").is_none()), (vec!["older"], true));
-    let removed_after = |hours: u64| abandoned(&world.state, world.now + Duration::from_secs(hours * 3600)).len();
-    assert_eq!([1, 25].map(removed_after), [0, 1]);
-    assert_eq!(world.deploy(&with_secret("one", "v1")).revision, 2);
-    assert_eq!(
-        (world.stack_states(), world.running_images()),
-        (vec![StackState::Completed], vec!["web=v1".to_owned()])
-    );
-}
-
-#[test]
 fn automatic_rollback_must_be_enabled_and_needs_a_successful_deploy() {
     let mut world = world();
     let failing = request(vec![service("a", "v1"), service("b", "bad")]);

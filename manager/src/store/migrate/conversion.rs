@@ -104,7 +104,8 @@ fn recorded_claims(state: &State, service: &Service) -> Vec<DataClaim> {
             // The data of a removed node may return with its machine. Older nodes have only outdated copies.
             let mark = state.node(node).map_or(Some(DataClaim::ASSUMED), |node| local_mark(node, &source));
             if let Some(mark) = mark {
-                let lost_at = if state.node(node).is_some() { Moment(0) } else { Moment(service.meta.created_at.0 + 1) };
+                let lost_at =
+                    if state.node(node).is_some() { Moment(0) } else { Moment(service.meta.created_at.0 + 1) };
                 claims.push(DataClaim { mark, since: 0, lost_at, ..view.new_claim(&source, target, slot, node) });
             }
         }

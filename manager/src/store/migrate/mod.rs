@@ -54,6 +54,8 @@ pub(super) enum OldRule {
     NewAddresses,
     /// Services and nodes record where data is, beside the claims. Nodes have no protocol number.
     NodeRecords,
+    /// The restore of a host path keeps no task from its node.
+    NoRestoredPaths,
 }
 
 impl OldRule {
@@ -68,7 +70,7 @@ impl OldRule {
             | Self::RestartsDisplaceHistory
             | Self::RollbackBlamesTask => 6,
             Self::NewAddresses => 7,
-            Self::NodeRecords => 8,
+            Self::NodeRecords | Self::NoRestoredPaths => 8,
         }
     }
 }

@@ -65,6 +65,6 @@ impl ApplyContext<'_> {
         let mut object = Object { meta: self.new_meta(Some(&object.meta)), ..Object::clone(object) };
         object.spec.content = ObjectContent::Network(ingress);
         self.write_object((ObjectKind::Network, object.id), Some(object));
-        self.state.networks.record_ingress_network();
+        self.state.networks.record_data_path();
     }
 }

@@ -116,7 +116,7 @@ impl Machine {
 
     pub(crate) fn local(&self, ingress: IngressNetwork) -> LocalPeer {
         let address = self.addresses[usize::from(self.number - 1)];
-        LocalPeer { number: self.number.into(), address, port: DEFAULT_PORT, ingress }
+        LocalPeer { number: self.number.into(), address, port: DEFAULT_PORT, ingress, tests_tunnel: false }
     }
 
     pub(crate) fn set_peers(&self, mesh: &Mesh) {

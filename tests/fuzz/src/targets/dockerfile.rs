@@ -32,7 +32,7 @@ fn complete_plan(file: &Dockerfile) -> Result<BuildPlan, DockerfileError> {
     let options = PlanOptions { build_platform: Platform::of_this_machine(), ..PlanOptions::default() };
     let mut configs = BaseConfigs::new();
     loop {
-        match plan(file, &options, &configs)? {
+        match plan(file, &options, &configs, &Default::default())? {
             Planned::Needs(missing) => configs.extend(missing.into_keys().map(|it| (it, serde_json::json!({})))),
             Planned::Ready(plan) => return Ok(plan),
         }

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
+use tokio::time::Instant;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
@@ -56,7 +57,42 @@ impl NodeNetworks {
     }
 }
 
+/// A node without a leader counts as cut off after this time, which outlasts an election.
+const CUT_OFF_DELAY: Duration = Duration::from_secs(5);
+
+/// Exists while the leader sends the table.
+struct LeaderContact<'a>(&'a NodeEdge);
+
+impl<'a> LeaderContact<'a> {
+    fn begin(edge: &'a NodeEdge) -> Self {
+        edge.cut_off_at.send_replace(None);
+        Self(edge)
+    }
+}
+
+impl Drop for LeaderContact<'_> {
+    fn drop(&mut self) {
+        self.0.cut_off_at.send_replace(Some(Instant::now() + CUT_OFF_DELAY));
+    }
+}
+
 impl NodeEdge {
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.cut_off_at.borrow().is_some_and(|at| at <= Instant::now())
+    }
+
+    /// Waits until [`Self::is_cut_off`] differs from `was`.
+    pub(super) async fn until_contact_changes(&self, was: bool) {
+        let mut changes = self.cut_off_at.subscribe();
+        while self.is_cut_off() == was {
+            let at = *changes.borrow_and_update();
+            match at {
+                Some(at) if !was => drop(tokio::time::timeout_at(at, changes.changed()).await),
+                _ => drop(changes.changed().await),
+            }
+        }
+    }
+
     async fn follow(&self, networks: &NodeNetworks, channel: Channel) -> Result<(), Status> {
         // The generation of an earlier table means nothing to a leader that was restored from a backup.
         let reports = WatchStream::from_changes(self.report.subscribe());
@@ -68,6 +104,7 @@ impl NodeEdge {
         let mut request = Request::new(first.chain(stream::select(reports, ReceiverStream::new(outgoing))));
         request.metadata_mut().insert(KNOWN_ROUTES_HEADER, MetadataValue::from_static("1"));
         let mut orders = EdgeAgentClient::new(channel).follow_routes(request).await?.into_inner();
+        let _contact = LeaderContact::begin(self);
         let mut routes = ReceivedRoutes::default();
         let mut answering = FuturesUnordered::new();
         let mut reporting = pin!(self.report_visits(&answers));

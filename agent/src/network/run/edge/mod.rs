@@ -28,6 +28,7 @@ use skep_proto::model::{ServiceId, TaskId};
 use skep_proto::pb;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 pub use self::history::ServiceRequests;
 use super::apply::NodeNetworks;
@@ -41,6 +42,8 @@ pub(super) struct NodeEdge {
     /// Wakes the supervisor.
     pub(super) changed: Notify,
     report: watch::Sender<pb::EdgeReport>,
+    /// From this time on, the table counts as outdated. `None` while the leader sends it.
+    cut_off_at: watch::Sender<Option<Instant>>,
 }
 
 #[derive(Debug, Default)]
@@ -59,7 +62,13 @@ struct EdgeState {
 
 impl NodeEdge {
     pub(super) fn new(process: Edge) -> Self {
-        Self { process, state: Mutex::default(), changed: Notify::new(), report: watch::Sender::default() }
+        Self {
+            process,
+            state: Mutex::default(),
+            changed: Notify::new(),
+            report: watch::Sender::default(),
+            cut_off_at: watch::Sender::default(),
+        }
     }
 
     /// Returns the numbers of the nodes whose edges accept no connection. Without a route, no edge runs.

@@ -81,11 +81,14 @@ impl NodeNetworks {
             match (self.has_routes(), routes) {
                 (Some(true), Some(routes)) => {
                     may_run = true;
-                    let dns_fault = names.serve(routes.zones());
+                    // Resolvers then ask another node, which knows the current challenge.
+                    let is_cut_off = edge.is_cut_off();
+                    let dns_fault = names.serve(if is_cut_off { Vec::new() } else { routes.zones() });
                     self.configure_edge(&routes, &mut tasks, &mut check, dns_fault.clone()).await;
                     tokio::select! {
                         () = edge.changed.notified() => {}
                         () = check.progress() => {}
+                        () = edge.until_contact_changes(is_cut_off) => {}
                         () = names.follow_addresses(&dns_fault) => {}
                         () = self.until_faulty() => {}
                     }

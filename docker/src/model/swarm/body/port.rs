@@ -65,7 +65,12 @@ pub(super) fn merge_ports(bodies: Vec<PortBody>, stored: &[pb::PortConfig]) -> R
         for at in (0..count.max(sources.len())).filter(|at| *at < count || has_new_address(*at)) {
             let source = sources.get(at).or(sources.last()).copied().unwrap_or(port);
             let local_only = source.local_only && port.mode() == pb::PublishMode::Ingress;
-            ports.push(pb::PortConfig { bind_address: source.bind_address.clone(), local_only, ..port.clone() });
+            ports.push(pb::PortConfig {
+                bind_address: source.bind_address.clone(),
+                local_only,
+                is_private: source.is_private,
+                ..port.clone()
+            });
         }
     }
     Ok(ports)
@@ -105,7 +110,7 @@ mod tests {
             mode: pb::PublishMode::Ingress.into(),
             target: 80,
             published: *published,
-            local_only: false,
+            ..Default::default()
         };
         let body = |number: &u32| PortBody { target_port: 80, published_port: *number, ..PortBody::default() };
         let ports = merge_ports(numbers.iter().map(body).collect(), &stored.iter().map(port).collect::<Vec<_>>());

@@ -1,0 +1,96 @@
+//! Secrets in logs, builds and sent folders.
+
+use std::fs;
+use std::os::unix::process::CommandExt;
+
+use super::{QUICK, shell, skep, stack};
+use crate::dashboard::browser::ProcessGroup;
+use crate::support::swarm::Swarm;
+use crate::support::{SOON, can_run, wait_for};
+
+const SECRETS: [&str; 4] = ["from-the-env-file", "from-the-secret", "from-the-url", "from-the-argument"];
+
+fn project(files: &[(&str, &str)]) -> Swarm {
+    let swarm = Swarm::new(1, 0);
+    let node = &swarm.machines[0];
+    node.import_busybox("box");
+    fs::create_dir(node.scratch("shop")).unwrap();
+    let own = [(".env", "DB_PASSWORD=from-the-env-file\nTOKEN=from-the-argument\n"), ("key.txt", "from-the-secret\n")];
+    own.iter().chain(files).for_each(|(name, text)| fs::write(node.scratch("shop").join(name), text).unwrap());
+    swarm
+}
+
+#[track_caller]
+fn assert_hidden(text: &str) {
+    assert!(text.contains("<hidden>") && !SECRETS.iter().any(|secret| text.contains(secret)), "{text}");
+}
+
+#[test]
+fn logs_of_tasks_and_builds_hide_their_secrets() {
+    if !can_run() {
+        return;
+    }
+    let swarm = project(&[("Dockerfile", "FROM box\nARG TOKEN\nRUN set -x; echo $TOKEN; false")]);
+    let node = &swarm.machines[0];
+    let file = format!(
+        "secrets: {{key: {{file: key.txt}}}}\nservices:\n  web: {{image: box, secrets: [key], {QUICK}, \
+         environment: {{DB_PASSWORD: '${{DB_PASSWORD}}', URL: 'redis://:from-the-url@db', COLOUR: lightgreen}}, \
+         command: [sh, -c, 'busybox env; cat /run/secrets/key >&2; echo done; sleep 1d']}}\n"
+    );
+    stack(node, "deploy", &file).ok();
+    for line in ["service logs shop_web", "service logs --since 1h shop_web"] {
+        let logs = wait_for("the lines", SOON, || Some(skep(node, line)).filter(|it| it.out.contains("done")));
+        assert_hidden(&format!("{}{}", logs.out, logs.err));
+        assert!(logs.out.contains("COLOUR=lightgreen") && logs.out.contains("URL=redis://:<hidden>@db"), "{logs:?}");
+    }
+    assert_eq!(shell(node, "shop_web.1", "echo $DB_PASSWORD").ok(), "from-the-env-file\n");
+    let built = stack(node, "deploy --build", "services:\n  web: {build: {context: ., args: [TOKEN]}}\n");
+    assert_eq!(built.code, 1);
+    assert_hidden(&(built.out + &built.err));
+}
+
+#[test]
+fn env_and_secret_files_travel_only_if_they_are_named() {
+    if !can_run() {
+        return;
+    }
+    let swarm =
+        project(&[("Dockerfile", "FROM box\nCOPY . /app"), ("Named", "FROM box\nCOPY . /app\nCOPY .env* /app/")]);
+    let node = &swarm.machines[0];
+    let keys = format!("command: [sleep, 1d], secrets: [key], {QUICK}");
+    let file = format!(
+        "secrets: {{key: {{file: key.txt}}}}\nservices:\n  all: {{build: ., {keys}}}\n  \
+         named: {{build: {{context: ., dockerfile: Named}}, {keys}}}\n  sent: {{image: box, volumes: ['.:/app:ro'], {keys}}}\n"
+    );
+    let first = stack(node, "deploy --build", &file);
+    assert!(first.code == 0 && first.err.contains(".env may hold secrets, so the builds"), "{first:?}");
+    let files = |service: &str| shell(node, &format!("shop_{service}.1"), "busybox ls -A /app | busybox xargs").ok();
+    let public = "Dockerfile Named compose.yaml\n";
+    assert_eq!(["all", "sent", "named"].map(files), [public, public, &format!(".env {public}")]);
+    let second = stack(node, "deploy --build", &file);
+    assert!(second.code == 0 && !second.err.contains("may hold secrets"), "{second:?}");
+}
+
+#[test]
+fn download_of_a_confined_build_follows_its_rules() {
+    if !can_run() {
+        return;
+    }
+    let swarm = project(&[]);
+    let node = &swarm.machines[0];
+    let folder = node.scratch("shop").display().to_string();
+    let mut server = swarm.network.command(&["busybox", "httpd", "-f", "-p", "80", "-h", &folder]);
+    let _server = ProcessGroup(server.process_group(0).spawn().unwrap());
+    skep(node, "run -d --network host box httpd -f -p 9000 -h /etc").ok();
+    let build = |url: &str, reach: &str| {
+        fs::write(node.scratch("shop/Dockerfile"), format!("FROM box\nADD {url} /got")).unwrap();
+        let service = format!("web: {{build: ., command: [sleep, 1d], {QUICK}}}");
+        stack(node, "deploy --build", &format!("x-skep: {{confine: true, reach: [{reach}]}}\nservices:\n  {service}\n"))
+    };
+    wait_for("the download", SOON, || build("http://10.99.0.1/key.txt", "").ok_unless(&["refused"]));
+    for host in ["127.0.0.1", "localhost", &node.address] {
+        let refusal = build(&format!("http://{host}:9000/group"), "").err;
+        assert!(refusal.contains("this build is confined"), "{refusal}");
+    }
+    build(&format!("http://{}:9000/group", node.address), &format!("'{}:9000'", node.address)).ok();
+}
