@@ -7,12 +7,14 @@ use axum::http::StatusCode;
 use axum::{Extension, Form};
 use maud::{Markup, html};
 use serde::Deserialize;
+use skep_proto::model::Moment;
 use skep_proto::model::data_mark::is_wait_for_data;
-use skep_proto::pb::{self, ApiRole, Availability, DataChoice, SpecOutcome, UpdateAction};
+use skep_proto::pb::followers_client::FollowersClient;
+use skep_proto::pb::{self, ApiRole, Availability, DataChoice, FollowerAction, SpecOutcome, UpdateAction};
 use tonic::Status;
 
 use crate::client::{UserClient, explain, http_status, is_outage, reference, within};
-use crate::html::{encode, quote, sentence, url};
+use crate::html::{encode, now_ms, quote, sentence, url};
 use crate::layout::WebPage;
 use crate::server::Visitor;
 use crate::summary::word;
@@ -38,6 +40,11 @@ pub(crate) enum PageAction {
     Recover,
     UseCopy,
     StartEmpty,
+    PauseFollower,
+    ResumeFollower,
+    CancelRelease,
+    SetVariable,
+    UnsetVariable,
 }
 
 #[derive(Deserialize)]
@@ -51,6 +58,12 @@ pub(crate) struct ActionForm {
     slot: u32,
     #[serde(default)]
     move_volumes: bool,
+    #[serde(default)]
+    ends_job: bool,
+    #[serde(default)]
+    key: String,
+    #[serde(default)]
+    value: String,
 }
 
 impl PageAction {
@@ -90,7 +103,24 @@ impl PageAction {
                 "service start-empty",
                 "The waiting tasks start without their data, and do not return to it. Nothing is deleted.",
             ),
+            Self::PauseFollower => ("Pause", "stack follow --pause", "No commit is deployed until you resume."),
+            Self::ResumeFollower => ("Resume", "stack follow --resume", "A commit that waits is deployed now."),
+            Self::CancelRelease => {
+                ("End deploy", "stack follow --cancel", "A release is rolled back, and a build ends.")
+            }
+            Self::SetVariable => ("Set variable", "stack env set", "It is released with the commit that runs."),
+            Self::UnsetVariable => {
+                ("Unset variable", "stack env unset", "The commit that runs is released without it.")
+            }
         }
+    }
+
+    fn is_for_variable(self) -> bool {
+        matches!(self, Self::SetVariable | Self::UnsetVariable)
+    }
+
+    fn is_for_follower(self) -> bool {
+        self.is_for_variable() || matches!(self, Self::PauseFollower | Self::ResumeFollower | Self::CancelRelease)
     }
 
     fn is_for_node(self) -> bool {
@@ -104,7 +134,7 @@ impl PageAction {
     fn role(self) -> ApiRole {
         match self {
             _ if self.is_for_node() => ApiRole::Admin,
-            _ if self.is_for_data() => ApiRole::Deployer,
+            _ if self.is_for_data() || self.is_for_variable() => ApiRole::Deployer,
             _ => ApiRole::Operator,
         }
     }
@@ -137,6 +167,7 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
     let ((label, command, effect), to) = (action.texts(), view.query.to);
     let (section, shown, replicas) = match action {
         PageAction::RollbackStack => ("stacks", name.to_owned(), None),
+        _ if action.is_for_follower() => ("stacks", name.to_owned(), None),
         _ if action.is_for_node() => ("nodes", view.node(name).await?.name().to_owned(), None),
         _ => {
             let service = view.service(name).await?;
@@ -149,14 +180,24 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
         PageAction::Recover => recovery::effects(view, name).await?,
         PageAction::Rollback => failed_versions(&history, to)?,
         _ if action.is_for_data() => data_choices(view, name).await?,
+        _ if action.is_for_follower() => follower_fields(view, action, name).await,
         _ => Markup::default(),
     };
     let versions = history.last().zip(history.iter().find(|record| record.spec_version == to));
     let unit = if action == PageAction::RollbackStack { "revision" } else { "version" };
     let is_harmful = !matches!(
         action,
-        PageAction::Scale | PageAction::Pause | PageAction::Resume | PageAction::Run | PageAction::Activate
+        PageAction::Scale
+            | PageAction::Pause
+            | PageAction::Resume
+            | PageAction::Run
+            | PageAction::Activate
+            | PageAction::PauseFollower
+            | PageAction::ResumeFollower
+            | PageAction::SetVariable
     );
+    // The follower of previews has no page.
+    let back = if name.contains('*') { "/ui/stacks".to_owned() } else { url(section, name) };
     let body = html! {
         form.card.form method="post" action=(action.url(name)) {
             h2 #question { (label) " " (shown) @if to > 0 { " to " (unit) " " (to) } "?" }
@@ -171,10 +212,11 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
                     "skep " (command) @if to > 0 { " --to " (to) } " " (quote(&shown))
                     @if let Some(count) = replicas { "=" output { (count) } }
                     @if action.is_for_data() || action == PageAction::Drain { output {} }
+                    @if action.is_for_variable() { " KEY" }
                 }
             }
             p.bad role="alert" {}
-            .row { a.button.end data-cancel href=(url(section, name)) { "Cancel" } button.primary.bad[is_harmful] { (label) } }
+            .row { a.button.end data-cancel href=(back) { "Cancel" } button.primary.bad[is_harmful] { (label) } }
         }
     };
     Ok(WebPage { is_static: true, ..WebPage::new(label, body) })
@@ -188,6 +230,29 @@ fn failed_versions(history: &[pb::SpecRecord], to: u64) -> Result<Markup, Status
         return Err(Status::failed_precondition(format!("version {to} has failed; choose another one in the history")));
     }
     Ok(html! { @for version in failed { p.muted { "Version " (version) " has failed, so it is not offered." } } })
+}
+
+/// Asks for a variable, or names the job that a cancellation ends.
+async fn follower_fields(view: &ClusterView<'_>, action: PageAction, name: &str) -> Markup {
+    let followers = view.followers().await;
+    let stored = followers.iter().filter(|it| it.name == name).flat_map(|it| it.variables().into_keys());
+    let waits = followers.iter().flat_map(|it| &it.stacks).filter(|it| it.stack == name).flat_map(|it| &it.wait);
+    match action {
+        PageAction::SetVariable => html! {
+            label { "Name" input name="key" required autocomplete="off"; }
+            label { "Value" input type="password" name="value" autocomplete="new-password"; }
+        },
+        PageAction::UnsetVariable => {
+            html! { label { "Name" select name="key" { @for key in stored { option { (key) } } } } }
+        }
+        PageAction::CancelRelease => html! {
+            @for wait in waits.filter(|it| !it.job.is_empty()) {
+                p.bad { (sentence(&format!("{}, and may stop half done", wait.describe(name, Moment(now_ms())).0))) }
+                input type="hidden" name="ends_job" value="true";
+            }
+        },
+        _ => Markup::default(),
+    }
 }
 
 /// Lets the user choose a node, and a replica if several wait. An option has its flag for the command.
@@ -270,6 +335,27 @@ async fn call(client: &UserClient, action: PageAction, name: String, form: Actio
                 pb::RebindDataRequest { r#ref: name, choice: choice.into(), node: form.node, slot: form.slot };
             return Ok(control.rebind_data(request).await?.into_inner().changes);
         }
+        PageAction::PauseFollower => return steer(client, name, FollowerAction::Pause, false).await,
+        PageAction::ResumeFollower => return steer(client, name, FollowerAction::Resume, false).await,
+        PageAction::CancelRelease => return steer(client, name, FollowerAction::Cancel, form.ends_job).await,
+        PageAction::SetVariable | PageAction::UnsetVariable => {
+            let mut request = pb::UpdateVariablesRequest { name, ..Default::default() };
+            match action {
+                PageAction::SetVariable => request.set = [(form.key, form.value)].into(),
+                _ => request.unset = vec![form.key],
+            }
+            return FollowersClient::new(client.channel()).update_variables(request).await.map(|_| Vec::new());
+        }
     };
     Ok(reply?.into_inner().warnings)
+}
+
+async fn steer(
+    client: &UserClient,
+    name: String,
+    action: FollowerAction,
+    ends_job: bool,
+) -> Result<Vec<String>, Status> {
+    let request = pb::ControlFollowerRequest { name, action: action.into(), ends_job };
+    FollowersClient::new(client.channel()).control_follower(request).await.map(|_| Vec::new())
 }

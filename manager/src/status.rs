@@ -271,9 +271,9 @@ impl From<FollowError> for Status {
     fn from(error: FollowError) -> Self {
         let code = match error {
             FollowError::Write(error) => return ApiError::Write(error).into(),
-            FollowError::Invalid(_) => Code::InvalidArgument,
+            FollowError::Invalid(_) | FollowError::Variables(_) => Code::InvalidArgument,
             FollowError::Missing(_) | FollowError::Preview { .. } => Code::NotFound,
-            FollowError::Refused(_) => Code::FailedPrecondition,
+            FollowError::Refused(_) | FollowError::Cancel { .. } => Code::FailedPrecondition,
         };
         status(code, &error)
     }

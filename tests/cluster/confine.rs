@@ -89,6 +89,21 @@ fn root_is_another_id_on_the_node_and_files_keep_their_owners() {
 }
 
 #[test]
+fn cron_job_can_log_through_the_init_process() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(1, 0);
+    let node = &swarm.machines[0];
+    node.import_busybox("box");
+    for (stack, user) in [("root", 0), ("user", 7)] {
+        deploy(node, stack, CONFINED, &format!("init: true\n    user: '{user}'\n    environment: [COLOR=red]")).ok();
+        shell(node, &format!("{stack}_web.1"), "busybox tr '\\0' '\\n' </proc/1/environ >/proc/1/fd/1").ok();
+        wait_for_value("the line", true, || skep(node, &format!("stack logs {stack}")).out.contains("COLOR=red"));
+    }
+}
+
+#[test]
 fn copies_into_and_out_of_a_running_task_keep_their_owners() {
     if !can_run() {
         return;

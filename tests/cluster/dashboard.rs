@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::support::swarm::Swarm;
 use crate::support::{Machine, SKEP, TestNetwork, can_run, wait_for_value};
 
-const LOCAL: &str = "http://127.0.0.1:7537";
+pub(crate) const LOCAL: &str = "http://127.0.0.1:7537";
 const MARKUP: &str = "<img/src=x>";
 
 fn skep(machine: &Machine, line: &str) -> String {

@@ -4,6 +4,7 @@ pub(crate) mod git;
 mod notes;
 mod ordinary;
 mod protection;
+mod steering;
 
 use std::fs;
 
@@ -79,7 +80,8 @@ fn each_new_head_is_deployed_once() {
     assert_eq!([listed(manager, "shop"), starts(manager, "shop")], [format!("{second} deployed"), "12".to_owned()]);
 
     skep(manager, "stack rollback shop").ok();
-    assert_has(&skep(manager, "stack follow shop").refused(1), "stays until the next commit");
+    assert_has(&skep(manager, "stack follow shop").refused(1), "has rolled the stack back");
+    skep(manager, "stack follow shop --resume").ok();
     assert_eq!(starts(manager, "shop"), "121");
 
     repository.write("Dockerfile", "FROM box\nRUN echo syntax-$((6 * 7)); false\n");

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::{fmt, fs, io};
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, getegid, geteuid};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
@@ -154,7 +155,7 @@ impl<'f> GitFolder<'f> {
 
     /// Runs a command, and returns its output.
     pub(super) async fn git(&self, args: &[&str]) -> io::Result<String> {
-        let mut git = RunningGit(self.command()?.args(args).spawn().map_err(|error| match error.kind() {
+        let mut git = RunningGit(self.command(args[0])?.args(args).spawn().map_err(|error| match error.kind() {
             // A search without rights also fails at the private folders in `PATH`.
             io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied
                 if error.raw_os_error() != Some(Errno::PERM.raw_os_error()) =>
@@ -177,7 +178,7 @@ impl<'f> GitFolder<'f> {
         Err(io::Error::other(format!("git {} failed: {}", args[0], escape_line(&hide_logins(&messages)))))
     }
 
-    fn command(&self) -> io::Result<Command> {
+    fn command(&self, subcommand: &str) -> io::Result<Command> {
         let inherited = std::env::vars_os().filter(|(name, _)| {
             let name = name.to_string_lossy().to_ascii_uppercase();
             name == "PATH" || name.ends_with("_PROXY") || name.starts_with("SSL_CERT_") || name == "GIT_SSL_CAINFO"
@@ -202,13 +203,32 @@ impl<'f> GitFolder<'f> {
             command.env("SSH_AUTH_SOCK", socket);
         }
         if let Some(login) = &self.login {
-            // Submodules on other servers do not get the login.
-            let server = self.url.split('/').take(3).collect::<Vec<_>>().join("/");
-            command.env("GIT_CONFIG_COUNT", "1").env("GIT_CONFIG_KEY_0", format!("http.{server}/.extraHeader"));
-            command.env("GIT_CONFIG_VALUE_0", format!("Authorization: {}", login.lines().next().unwrap_or_default()));
+            command.envs(login_variables(self.url, login.lines().next().unwrap_or_default(), subcommand));
         }
         Ok(command)
     }
+}
+
+/// Returns the variables that give a subcommand of git the header `Authorization`, only for the server of `url`.
+///
+/// Git LFS would add a fixed header to the one that the server has chosen for a download, and many servers refuse two.
+fn login_variables(url: &str, header: &str, subcommand: &str) -> Vec<(&'static str, String)> {
+    let server = url.split('/').take(3).collect::<Vec<_>>().join("/");
+    let basic = header.strip_prefix("Basic ").and_then(|it| String::from_utf8(BASE64_STANDARD.decode(it).ok()?).ok());
+    let mut variables = vec![("GIT_CONFIG_COUNT", "1".to_owned())];
+    let (key, value) = match (subcommand, basic.as_ref().and_then(|login| login.split_once(':'))) {
+        ("lfs", Some((user, password))) => {
+            variables.push(("SKEP_GIT_LOGIN", format!("username={user}\npassword={password}")));
+            (format!("credential.{server}.helper"), r#"!f() { printf '%s\n' "$SKEP_GIT_LOGIN"; }; f"#.to_owned())
+        }
+        ("lfs", None) => {
+            let repository = url.trim_end_matches('/').trim_end_matches(".git");
+            (format!("http.{repository}.git/info/lfs/objects/batch.extraHeader"), format!("Authorization: {header}"))
+        }
+        _ => (format!("http.{server}/.extraHeader"), format!("Authorization: {header}")),
+    };
+    variables.extend([("GIT_CONFIG_KEY_0", key), ("GIT_CONFIG_VALUE_0", value)]);
+    variables
 }
 
 /// Reads a stream to its end, and returns its first bytes.
@@ -262,4 +282,35 @@ pub(super) fn tidy(top: PathBuf, keep_git_dir: bool, time_s: Option<i64>) -> io:
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs a script with the variables of a subcommand.
+    fn output(header: &str, subcommand: &str, script: &str) -> String {
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-c", script]).current_dir("/").envs(ENVIRONMENT).env_remove("GIT_ASKPASS");
+        let output = shell.envs(login_variables("https://git.test/a/shop", header, subcommand)).output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    #[test]
+    fn download_of_git_lfs_gets_no_second_login() {
+        let (token, lfs) = (git_header("pa$$ 'word"), "https://git.test/a/shop.git/info/lfs/objects");
+        for (header, subcommand, path, is_sent) in [
+            (token.as_str(), "fetch", "1234", true),
+            (token.as_str(), "lfs", "1234", false),
+            ("Bearer x", "lfs", "1234", false),
+            ("Bearer x", "lfs", "batch", true),
+        ] {
+            let found = output(header, subcommand, &format!("git config --get-urlmatch http.extraHeader {lfs}/{path}"));
+            assert_eq!(found.contains(header), is_sent, "{header} {subcommand} {path}");
+        }
+        for (host, is_sent) in [("git.test", true), ("other.test", false)] {
+            let found = output(&token, "lfs", &format!("echo url=https://{host}/a | git credential fill"));
+            assert_eq!(found.contains("username=x-access-token\npassword=pa$$ 'word\n"), is_sent, "{host}");
+        }
+    }
 }

@@ -16,6 +16,9 @@ use super::{BranchHead, FollowedRemote, GitAccess};
 /// Submodules that are nested more deeply are refused.
 const DEPTH_MAX: u32 = 8;
 
+/// A commit that lies further behind its branch is not found.
+const HISTORY_DEPTH: &str = "--depth=1000";
+
 /// A pointer of Git LFS is smaller. *Source*: `docs/spec.md` of git-lfs.
 const POINTER_BYTES_MAX: u64 = 1024;
 
@@ -80,19 +83,22 @@ struct WantedTree<'a> {
     reference: &'a str,
     /// An id of the repository.
     sample: &'a str,
+    /// The start of the id of a commit that the reference has had. It is wanted in place of the newest one.
+    earlier: Option<&'a str>,
     dir: &'a Path,
     depth: u32,
 }
 
 impl FollowedRemote {
     /// Writes the newest commit of a reference into the new folder `dir`. `listed` is its id in the last listing.
-    /// Only one call at a time may use a `cache`.
+    /// `earlier` is the start of the id of another commit to write. Only one call at a time may use a `cache`.
     ///
     /// # Errors
     /// If git is missing or fails, or if a submodule or a file of Git LFS does not arrive.
     pub async fn checkout(
         &self,
         (reference, listed): (&str, &str),
+        earlier: Option<&str>,
         cache: &Path,
         dir: &Path,
     ) -> io::Result<BranchHead> {
@@ -100,7 +106,9 @@ impl FollowedRemote {
         let top = dir.canonicalize()?;
         give_to_git(&top)?;
         let cache = std::path::absolute(cache)?;
-        let text = self.write_tree(self, &cache, WantedTree { reference, sample: listed, dir: &top, depth: 0 }).await?;
+        let text = self
+            .write_tree(self, &cache, WantedTree { reference, sample: listed, earlier, dir: &top, depth: 0 })
+            .await?;
         tokio::task::spawn_blocking(move || tidy(top, false, None)).await??;
         let mut lines = text.lines().map(str::to_owned);
         let mut next = || lines.next().unwrap_or_default();
@@ -113,7 +121,10 @@ impl FollowedRemote {
         let repository = cache.join(hash(&format!("{} {}", wanted.sample.len(), self.url)));
         unlock(&repository);
         let mut git = self.open(&repository, wanted.sample).await?;
-        let commit = fetch(&git, &wanted).await?;
+        let commit = match wanted.earlier {
+            Some(start) => fetch_earlier(&git, wanted.reference, start).await?,
+            None => fetch(&git, &wanted).await?,
+        };
         let description = git.git(&["log", "-1", "--format=%H%n%ct%n%an%n%s", &commit]).await?;
         git.paths.push(("GIT_WORK_TREE", wanted.dir.into()));
         git.git(&["read-tree", "--reset", "-u", &commit]).await?;
@@ -131,7 +142,8 @@ impl FollowedRemote {
                     errors = vec![Vec::from_iter(errors.into_iter().chain([error.to_string()])).join("; as written, ")];
                     continue;
                 }
-                let inner = WantedTree { reference: &id, sample: &id, dir: &dir, depth: wanted.depth + 1 };
+                let inner =
+                    WantedTree { reference: &id, sample: &id, earlier: None, dir: &dir, depth: wanted.depth + 1 };
                 match Box::pin(remote.write_tree(root, cache, inner)).await {
                     Ok(_) => {
                         errors.clear();
@@ -169,6 +181,24 @@ async fn fetch(git: &GitFolder<'_>, wanted: &WantedTree<'_>) -> io::Result<Strin
         name = if is_id { wanted.reference } else { name };
     }
     git.git(&["rev-parse", "--verify", &format!("{name}^{{commit}}")]).await
+}
+
+/// Returns the id of a commit that begins with `start`. If the cache lacks it, it must be in the past of the reference.
+async fn fetch_earlier(git: &GitFolder<'_>, reference: &str, start: &str) -> io::Result<String> {
+    // A plain `rev-parse` would prefer a branch that has these digits as its name.
+    let find = async || git.git(&["rev-parse", &format!("--disambiguate={start}")]).await;
+    if find().await?.is_empty() {
+        let refspec = format!("+{reference}:refs/followed/{}", hash(reference));
+        if let Err(error) = git.git(&["fetch", "-q", HISTORY_DEPTH, "--no-tags", "--", "origin", &refspec]).await {
+            git.git(&["fetch", "-q", "--no-tags", "--", "origin", &refspec]).await.map_err(|_| error)?;
+        }
+    }
+    match find().await? {
+        id if id.lines().count() == 1 => Ok(id),
+        _ => {
+            Err(io::Error::other(format!("the branch does not have the commit {start}, which the stack runs; push it")))
+        }
+    }
 }
 
 /// Returns the path, the address and the commit of each submodule that a recursive clone would get.

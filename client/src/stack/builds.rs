@@ -242,6 +242,22 @@ impl<'a> StackBuilds<'a> {
         for (name, id) in &ids {
             publish_image(daemon, &spec.name, name, id).await?;
         }
+        self.pin(spec, &ids);
+        Ok(())
+    }
+
+    /// Returns the ids of the builds by their names, if a service runs each one.
+    pub(super) fn running_ids(&self, running: &RunningServices) -> Option<BTreeMap<String, String>> {
+        let id = |(name, build): &(String, &ServiceBuild)| {
+            let live = container(running.service(&build.service)?)?;
+            (familiar(&live.image) == *name && !live.image_digest.is_empty())
+                .then(|| (name.clone(), live.image_digest.clone()))
+        };
+        self.groups.iter().flatten().map(id).collect()
+    }
+
+    /// Pins the images of the builds in `spec`.
+    pub(super) fn pin(&self, spec: &mut pb::StackSpec, ids: &BTreeMap<String, String>) {
         let built = |name: &str| ids.get(&familiar(name)).filter(|_| !name.contains('@') && self.makes(name));
         for (_, container) in containers_mut(spec) {
             if let Some(id) = built(&container.image) {
@@ -253,7 +269,6 @@ impl<'a> StackBuilds<'a> {
                 }
             }
         }
-        Ok(())
     }
 
     /// Names the files that the builds have not got.

@@ -4,7 +4,7 @@ use clap::Subcommand;
 
 use super::deploy::{self, DeployFlags, PlanFlags, StackRollbackFlags};
 use super::files::{self, ConfigFlags};
-use super::follow::{self, FollowFlags, UnfollowFlags};
+use super::follow::{self, EnvCommand, FollowFlags, UnfollowFlags};
 use super::list::{self, StackHistoryFlags, StackServicesFlags, StackTasksFlags, StacksFlags};
 use super::logs::{self, StackLogsFlags};
 use super::remove::{self, StackRemoveFlags};
@@ -25,6 +25,9 @@ pub(crate) enum StackCommand {
     Follow(FollowFlags),
     /// Stop following a branch, and keep the stack
     Unfollow(UnfollowFlags),
+    /// Change the variables of a stack that follows a branch
+    #[command(subcommand)]
+    Env(EnvCommand),
     /// List stacks
     #[command(visible_alias = "list")]
     Ls(StacksFlags),
@@ -62,6 +65,7 @@ pub(crate) async fn run(host: &str, command: StackCommand) -> anyhow::Result<Exi
         StackCommand::Rollback(flags) => deploy::rollback(&daemon.await?, &flags).await,
         StackCommand::Follow(flags) => follow::follow(&daemon.await?, &flags).await,
         StackCommand::Unfollow(flags) => follow::unfollow(&daemon.await?, &flags).await,
+        StackCommand::Env(command) => follow::env(&daemon.await?, command).await,
         StackCommand::Ls(flags) => list::stacks(&daemon.await?, &flags).await,
         StackCommand::Ps(flags) => list::tasks(&daemon.await?, &flags).await,
         StackCommand::Services(flags) => list::services(&daemon.await?, &flags).await,

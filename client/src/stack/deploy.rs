@@ -128,8 +128,12 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     }
     let base = Some(begun?.base());
     let mut spec = stack.spec.clone();
-    let built = builds.run(daemon, &mut spec, flags.wait.quiet).await;
-    builds.name_withheld(&mut notices).and(built)?;
+    if let Some(ids) = builds.running_ids(&running).filter(|_| flags.request.files.keeps_builds(&flags.stack)) {
+        builds.pin(&mut spec, &ids);
+    } else {
+        let built = builds.run(daemon, &mut spec, flags.wait.quiet).await;
+        builds.name_withheld(&mut notices).and(built)?;
+    }
     let images =
         resolve_images(daemon, &mut spec, (&builds, &running), (flags.request.resolve_image, false), &mut notices)
             .await?;

@@ -31,6 +31,9 @@ pub(super) struct FileFlags {
     /// Add the services of this profile
     #[arg(long = "profile", value_name = "PROFILE")]
     profiles: Vec<String>,
+    /// Route of a folder that has a Dockerfile and no Compose file; a Procfile adds workers and a migration
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    http: Option<String>,
     /// Settings of the follower that runs this command
     #[arg(long, hide = true, value_parser = FollowedDeploy::read)]
     pub(super) follower_input: Option<FollowedDeploy>,
@@ -85,9 +88,24 @@ impl FileFlags {
     }
 
     fn project(&self, name: Option<&str>, keeps_variables: bool) -> anyhow::Result<Project> {
+        Ok(skep_compose::load(&self.options(name, keeps_variables)?, &self.machine())?)
+    }
+
+    /// Returns whether a follower releases only variables, of which no build uses one.
+    pub(super) fn keeps_builds(&self, name: &str) -> bool {
+        let changed = self.follower_input.as_ref().map_or(&[][..], FollowedDeploy::changed_variables);
+        let builds = |replaced: &[String]| {
+            let mut options = self.options(Some(name), false).ok()?;
+            options.environment.extend(replaced.iter().map(|name| (name.clone(), format!("other-{name}"))));
+            Some(skep_compose::load(&options, &self.machine()).ok()?.builds_text())
+        };
+        !changed.is_empty() && builds(changed).is_some_and(|other| Some(other) == builds(&[]))
+    }
+
+    fn options(&self, name: Option<&str>, keeps_variables: bool) -> anyhow::Result<LoadOptions> {
         let variables =
             env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        let options = LoadOptions {
+        Ok(LoadOptions {
             name: name.map(str::to_owned),
             files: self.files.clone(),
             env_files: self.env_files.clone(),
@@ -95,8 +113,8 @@ impl FileFlags {
             working_directory: env::current_dir().context("find the working directory")?.to_string_lossy().into_owned(),
             environment: self.follower_input.iter().flat_map(FollowedDeploy::shell).chain(variables).collect(),
             keeps_variables,
-        };
-        Ok(skep_compose::load(&options, &self.machine())?)
+            http: self.http.clone(),
+        })
     }
 
     /// Reads the stack from the Compose files, and prints any notices about them.

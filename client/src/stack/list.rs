@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::json;
-use skep_proto::model::Moment;
 use skep_proto::model::confine::stack_word;
 use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
+use skep_proto::model::{Moment, RestartCondition, ServiceSpec};
 use skep_proto::pb::{self, StackOrigin, StackState};
 
 use super::follow;
@@ -111,14 +111,23 @@ async fn existing_specs(daemon: &Daemon, name: &str) -> anyhow::Result<Vec<pb::S
     Ok(specs)
 }
 
+/// Returns whether a service is neither a job nor a command that may end.
+fn should_keep_running(spec: &pb::ServiceSpec) -> bool {
+    ServiceSpec::try_from(spec.clone()).is_ok_and(|spec| {
+        let has_clients = !(spec.ports.is_empty() && spec.routes.is_empty());
+        !spec.mode.is_job() && (has_clients || spec.task.restart.condition == RestartCondition::Any)
+    })
+}
+
 pub(super) async fn stacks(daemon: &Daemon, flags: &StacksFlags) -> anyhow::Result<Exit> {
     let filters = flags.list.filters(&["name"])?;
     let mut counts = BTreeMap::<String, usize>::new();
-    let mut asleep = BTreeSet::new();
+    let (mut asleep, mut degraded) = (BTreeSet::new(), BTreeSet::new());
     let mut tasks = BTreeMap::<String, Vec<pb::TaskSpec>>::new();
     for entry in all_entries(daemon).await? {
         let Some(mut spec) = entry.service.and_then(|it| it.spec) else { continue };
         let Some(name) = spec.labels.remove(NAMESPACE_LABEL) else { continue };
+        degraded.extend((entry.running < entry.desired && should_keep_running(&spec)).then(|| name.clone()));
         tasks.entry(name.clone()).or_default().extend(spec.task);
         asleep.extend(entry.is_asleep.then(|| name.clone()));
         *counts.entry(name).or_default() += 1;
@@ -134,7 +143,11 @@ pub(super) async fn stacks(daemon: &Daemon, flags: &StacksFlags) -> anyhow::Resu
     shown.sort_by(|(a, _), (b, _)| natural_cmp(a, b));
     let plain = follow::fields(&pb::Follower::default(), &pb::FollowedStack::default());
     let row = |(name, count): &(String, usize)| {
-        let state = if asleep.contains(name) { "asleep" } else { "awake" };
+        let state = match (asleep.contains(name), degraded.contains(name)) {
+            (true, _) => "asleep",
+            (false, true) => "degraded",
+            (false, false) => "awake",
+        };
         let mut fields = followed.get(name).unwrap_or(&plain).clone();
         fields["Name"] = json!(name);
         fields["Services"] = json!(count.to_string());

@@ -1,6 +1,8 @@
 //! Interprets the progress of a stack. Decides whether the command can stop waiting, and what to
 //! display until then.
 
+use std::collections::BTreeSet;
+
 use skep_proto::pb::{self, StackState};
 pub(super) use skep_proto::verdict::Verdict;
 pub(super) use skep_proto::verdict::stack::{deploy_verdict, first_unfinished};
@@ -27,6 +29,35 @@ pub(super) fn lines(progress: &pb::StackProgress, applied: &pb::StackPlan) -> Ve
     let converged = services.iter().filter(|service| has_converged(service)).count();
     lines.push(format!("overall progress: {converged} out of {} services", services.len()));
     lines
+}
+
+/// The progress display for a file or a pipe. It has jobs, faults and the result, each once.
+#[derive(Default)]
+pub(super) struct PlainProgress {
+    /// The printed lines, without their numbers.
+    printed: BTreeSet<String>,
+}
+
+impl PlainProgress {
+    /// Returns the lines that are news.
+    pub(super) fn news(&mut self, progress: &pb::StackProgress, applied: &pb::StackPlan, is_done: bool) -> Vec<String> {
+        let is_notable = |own: &pb::ServiceProgress| {
+            own.job.is_some()
+                || own.done > 0
+                || own.update() == pb::UpdateState::Paused
+                || !(own.converged || own.slots.is_empty())
+        };
+        let is_plain =
+            |it: &&pb::StackServiceProgress| !it.waits_for.is_empty() || !it.progress.as_ref().is_some_and(is_notable);
+        let plain = BTreeSet::from_iter(progress.services.iter().filter(is_plain).map(service_line));
+        let mut all = lines(progress, applied);
+        all.truncate(all.len() - usize::from(!is_done));
+        all.retain(|line| {
+            let (name, state) = line.split_once(": ").unwrap_or(("", line));
+            !plain.contains(line) && self.printed.insert(format!("{name} {}", state.replace(char::is_numeric, "")))
+        });
+        all
+    }
 }
 
 /// Returns whether the tasks of a service have succeeded in an earlier deploy than the revision `own`.
@@ -131,6 +162,20 @@ mod tests {
             let applied = pb::StackPlan { revision: 1, changes, steps: vec![step], ..Default::default() };
             assert_eq!(lines(&progress, &applied)[0], expected, "{changes} {action:?} {ended_at}");
         }
+    }
+
+    #[test]
+    fn display_without_a_terminal_has_each_fault_once_and_the_result() {
+        let (mut plain, mut printed) = (PlainProgress::default(), Vec::new());
+        for (running, error) in [(0, ""), (1, ""), (1, "no room"), (2, "no room"), (3, "")] {
+            let mut progress = progress(&[StackState::Deploying], running == 3);
+            let own = progress.services[0].progress.as_mut().unwrap();
+            (own.running, own.desired) = (running, 3);
+            own.slots
+                .extend((!error.is_empty()).then(|| pb::SlotProgress { error: error.into(), ..Default::default() }));
+            printed.extend(plain.news(&progress, &pb::StackPlan::default(), running == 3));
+        }
+        assert_eq!(printed, ["web: 1/3 running: no room", "overall progress: 1 out of 1 services"]);
     }
 
     #[test]

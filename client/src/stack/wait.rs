@@ -12,11 +12,11 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Code, Status};
 
-use super::verdict::{Verdict, deploy_verdict, first_unfinished, lines};
+use super::verdict::{PlainProgress, Verdict, deploy_verdict, first_unfinished, lines};
 use crate::connect::Daemon;
 use crate::error::{CommandError, exit, timed_out};
 use crate::exit::Exit;
-use crate::format::progress::Screen;
+use crate::format::progress::{ProgressOutput, Screen};
 use crate::format::units::go_duration;
 use crate::last_lines::LastLines;
 use crate::output::{draw_progress, print, print_to_stderr, progress_output};
@@ -33,7 +33,7 @@ pub(super) async fn converge(
     applied: &pb::StackPlan,
     flags: &WaitFlags,
 ) -> anyhow::Result<Exit> {
-    let mut screen = Screen::new(progress_output());
+    let (mut screen, mut plain) = (Screen::new(progress_output()), PlainProgress::default());
     let last = RefCell::new(pb::StackProgress::default());
     let new_failure = Notify::new();
     let failures = |progress: &pb::StackProgress| progress.services.iter().filter(|it| !it.failure.is_empty()).count();
@@ -48,8 +48,12 @@ pub(super) async fn converge(
             new_failure.notify_one();
         }
         last.borrow_mut().clone_from(progress);
-        if !flags.quiet {
-            draw_progress(&mut screen, &lines(progress, applied))?;
+        match progress_output() {
+            _ if flags.quiet => {}
+            ProgressOutput::Plain => {
+                draw_progress(&mut screen, &plain.news(progress, applied, verdict == Verdict::Done))?
+            }
+            ProgressOutput::Terminal(_) => draw_progress(&mut screen, &lines(progress, applied))?,
         }
         match verdict {
             Verdict::Waiting => Ok(false),

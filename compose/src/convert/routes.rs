@@ -25,9 +25,18 @@ impl Converter<'_> {
         };
         // An unset variable must not take a site offline.
         let items = if field.is_text() { vec![field] } else { field.items().unwrap_or_else(|_| vec![field]) };
-        let mut routes = Vec::new();
+        let (mut written, mut routes) = (Vec::new(), Vec::new());
         for item in items {
-            let mut route = if item.is_text() { item.model::<pb::HttpRoute>()? } else { long_form(item)? };
+            let (first, hosts) = if item.is_text() { short_form(item)? } else { long_form(item)? };
+            written.push((item, first.clone()));
+            for host in hosts {
+                let mut route = pb::HttpRoute { host, redirect_from: Vec::new(), ..first.clone() };
+                route.normalize().map_err(|error| item.place.error(format!("failed to {error}")))?;
+                self.budget.spend(memory_of(&route), item.place)?;
+                written.push((item, route));
+            }
+        }
+        for (item, mut route) in written {
             if route.port == 0 {
                 route.port = exposed.into();
             }
@@ -65,7 +74,31 @@ impl Converter<'_> {
     }
 }
 
-fn long_form(item: Field<'_>) -> Result<pb::HttpRoute> {
+/// Returns the first host of a list, and the other ones. So one variable can hold all hosts of a route.
+fn split_hosts(list: &str) -> (&str, Vec<String>) {
+    let mut hosts = list.split(|it: char| it == ',' || it.is_whitespace()).filter(|host| !host.is_empty());
+    (hosts.next().unwrap_or(list), hosts.map(str::to_owned).collect())
+}
+
+/// Returns the route of the first host, and the other hosts.
+fn short_form(item: Field<'_>) -> Result<(pb::HttpRoute, Vec<String>)> {
+    let text = item.required_text()?;
+    // An option has a value, or no dot.
+    let is_option = |part: &str| {
+        part.split([':', '/']).next().is_some_and(|it| it.contains('=') || !(it.contains('.') || it.trim().is_empty()))
+    };
+    let option =
+        text.match_indices(',').map(|(at, _)| at).find(|at| text[at + 1..].split(',').next().is_some_and(is_option));
+    let (list, rest) = text.split_at(text.find([':', '/']).into_iter().chain(option).min().unwrap_or(text.len()));
+    if list.contains('=') || !list.contains(|it: char| it == ',' || it.is_whitespace()) {
+        return Ok((item.model()?, Vec::new()));
+    }
+    let (first, others) = split_hosts(list);
+    Ok((format!("{first}{rest}").parse().map_err(|error| item.place.error(format!("failed to {error}")))?, others))
+}
+
+/// Returns the route of the first host, and the other hosts.
+fn long_form(item: Field<'_>) -> Result<(pb::HttpRoute, Vec<String>)> {
     let fields = item.fields()?;
     let mut route = pb::HttpRoute {
         strip_path: fields.get("strip_path").flag()?,
@@ -92,8 +125,10 @@ fn long_form(item: Field<'_>) -> Result<pb::HttpRoute> {
     if let Some((_, field)) = item.entries()?.into_iter().find(|(_, field)| field.is_null()) {
         return Err(field.error("is empty; give it a value, or remove it"));
     }
+    let hosts = fields.get("host").required_text()?;
+    let (first, others) = split_hosts(&hosts);
     for (key, field) in options {
-        let value = field.required_text()?;
+        let value = if key == "host" { first.to_owned() } else { field.required_text()? };
         route.set_option(key, &value).map_err(|advice| field.error(format!("cannot be {value:?}: {advice}")))?;
     }
     if route.allow.is_empty() && fields.get("allow").is_set() {
@@ -102,5 +137,5 @@ fn long_form(item: Field<'_>) -> Result<pb::HttpRoute> {
             .error("is an empty list; name the permitted clients, or remove it to permit all"));
     }
     route.normalize().map_err(|error| item.place.error(format!("failed to {error}")))?;
-    Ok(route)
+    Ok((route, others))
 }

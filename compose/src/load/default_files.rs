@@ -12,7 +12,7 @@ const DEFAULT_FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose
 
 impl Loader<'_> {
     /// Returns the absolute paths of the files in the variable `COMPOSE_FILE`. Without this variable,
-    /// returns the first of the [`DEFAULT_FILES`] that exists in the working directory.
+    /// returns the first of the [`DEFAULT_FILES`] that exists in the working directory, or else a generated one.
     pub(super) fn default_files(&mut self, variables: &Variables) -> Result<Vec<String>> {
         let here = &self.options.working_directory;
         let value = |name| variables.get(name).map(String::as_str).filter(|value| !value.is_empty());
@@ -28,8 +28,7 @@ impl Loader<'_> {
                 return Ok(vec![path]);
             }
         }
-        let place = self.place(&absolute(here, DEFAULT_FILES[0]));
-        Err(place.error("this folder has no such file; name a file with -c FILE"))
+        Ok(vec![self.file_for_dockerfile(&absolute(here, DEFAULT_FILES[0]))?])
     }
 
     /// Adds a notice about the override file that `docker compose` would read. A deploy does not read

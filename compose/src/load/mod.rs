@@ -13,6 +13,7 @@
 //! and label files of the remaining services. [`values`] converts numbers in variables to texts.
 
 mod default_files;
+mod dockerfile;
 mod env_file;
 mod expand;
 mod finish;

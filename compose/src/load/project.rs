@@ -68,6 +68,8 @@ pub struct LoadOptions {
     pub environment: BTreeMap<String, String>,
     /// Whether interpolation is skipped. The project can then be printed, but not converted.
     pub keeps_variables: bool,
+    /// The route of a folder that has a Dockerfile and no Compose file.
+    pub http: Option<String>,
 }
 
 /// The merged content of Compose files.
@@ -92,6 +94,15 @@ impl Project {
         let mut document = self.document.clone();
         print::shorten(&mut document);
         yaml::write(&document, !self.keeps_variables)
+    }
+
+    /// Returns a text that differs between two projects if the builds of their services do.
+    #[must_use]
+    pub fn builds_text(&self) -> String {
+        let services = self.document.get("services").and_then(YamlNode::map).into_iter().flatten();
+        services
+            .filter_map(|(name, service)| Some(format!("{name}\n{}", yaml::write(service.get("build")?, false))))
+            .collect()
     }
 }
 
@@ -166,6 +177,7 @@ impl<'a> Loader<'a> {
             None => files.iter().map(located).collect(),
         };
         let first = paths.first().map_or(STANDARD_INPUT, String::as_str);
+        self.mention_unused_route(first);
         let folder = if first == STANDARD_INPUT { here.clone() } else { parent(first) };
         let mut variables = match local {
             Some(local) if folder == *here || !env_files.is_empty() => local,

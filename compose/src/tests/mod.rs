@@ -1,6 +1,7 @@
 //! Tests that read whole projects from files in memory.
 
 mod backup;
+mod dockerfile;
 mod input;
 mod keys;
 mod loading;

@@ -24,6 +24,11 @@ fn routes_have_a_short_and_a_long_form() {
         ),
         ("x-skep: {http: {host: a, basic_auth: pem, hide_password: true}}", "a,basic-auth=pem,hide-password=true"),
         ("x-skep: {http: {host: a, basic_auth: pem, allow_preflight: true}}", "a,basic-auth=pem,allow-preflight=true"),
+        ("x-skep: {http: 'a.test  B.test:81/x,sticky'}", "a.test:81/x,sticky=true b.test:81/x,sticky=true"),
+        ("x-skep: {http: 'a.test,b.test,allow=10.0.0.1'}", "a.test,allow=10.0.0.1 b.test,allow=10.0.0.1"),
+        ("x-skep: {http: 'a.test, b.test:81'}", "a.test:81 b.test:81"),
+        ("x-skep: {http: 'a.test ${EMPTY}:81'}", "a.test:81"),
+        ("x-skep: {http: {host: 'a.test b.test', redirect_from: c.test}}", "a.test,redirect-from=c.test b.test"),
         ("x-skep: {http: false}", ""),
     ] {
         assert_eq!(routes(keys).as_deref(), Ok(expected));
@@ -41,6 +46,7 @@ fn mistake_in_a_route_is_refused_instead_of_opening_the_site() {
         ("{host: a, basic_aut: users}", "write \"basic_auth\""),
         ("{host: a, basic_auth: other}", "is not declared"),
         ("true", "write its host"),
+        ("'a.test b!.test'", "b!.test"),
     ] {
         let error = routes(&format!("x-skep: {{http: {value}}}")).unwrap_err();
         assert!(error.contains(advice), "{value}: {error}");

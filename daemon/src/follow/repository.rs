@@ -93,6 +93,16 @@ pub(super) fn is_refused(text: &str) -> bool {
     ["could not read Username", "Authentication failed", "error: 401", "error: 403"].iter().any(|it| text.contains(it))
 }
 
+/// Returns whether a server has refused a key. Many say that a repository which it may not read does not exist.
+fn is_denied(text: &str) -> bool {
+    ["denied", "not found", "not be found", "not authorized"].iter().any(|it| text.contains(it))
+}
+
+/// Returns whether a web server has asked git for fewer requests.
+pub(super) fn is_throttled(text: &str) -> bool {
+    text.contains("error: 429") || text.contains("HTTP 429")
+}
+
 /// The repository of a follower. Dropping the value removes its key from the run directory.
 pub(super) struct Repository {
     pub follower: Arc<pb::Follower>,
@@ -141,8 +151,13 @@ impl Repository {
         select(&self.follower, refs).map_err(io::Error::other)
     }
 
-    /// Writes the files of a head into the new folder `dir`.
-    pub(super) async fn checkout(&self, head: &ListedHead, dir: &Path) -> io::Result<BranchHead> {
+    /// Writes the files of a head, or of an earlier commit of its branch, into the new folder `dir`.
+    pub(super) async fn checkout(
+        &self,
+        head: &ListedHead,
+        earlier: Option<&str>,
+        dir: &Path,
+    ) -> io::Result<BranchHead> {
         let lock = Arc::clone(CACHE_LOCKS.lock().entry(self.cache.clone()).or_default());
         let _only_user = lock.lock().await;
         let (cache, mark) = (self.cache.clone(), self.cache.join("created"));
@@ -152,7 +167,7 @@ impl Repository {
             DirBuilder::new().recursive(true).mode(0o700).create(&self.cache)?;
             fs::write(&mark, "")?;
         }
-        let fetching = self.remote.checkout((&head.reference, &head.commit), &self.cache, dir);
+        let fetching = self.remote.checkout((&head.reference, &head.commit), earlier, &self.cache, dir);
         let fetched = timeout(FETCH_TIME_MAX, Box::pin(fetching)).await?.inspect_err(|error| {
             // A crash of the machine can damage the cache. The next try then fetches it anew.
             if ["corrupt", "bad object", "is empty", "unable to read"].iter().any(|it| error.to_string().contains(it)) {
@@ -181,8 +196,14 @@ pub(super) fn failure(
     let is_ssh = follower.spec().uses_ssh();
     let why = if let Some((start, flag)) = text.split_once("this needs `") {
         format!("{start}if you trust that server, {}", with(flag.trim_end_matches('`')))
-    } else if text.starts_with("submodule") && (is_refused(&text) || text.contains("Permission denied")) {
-        format!("{text}; it needs the host of the follower, and a token or key that may read it too")
+    } else if is_throttled(&text) {
+        let cure = format!("a token gets more; set GIT_AUTH_TOKEN, and {}", with("--secret id=GIT_AUTH_TOKEN"));
+        let advice = if has_token { "raise its limit for this token" } else { &cure };
+        format!("the server limits the requests (status 429), so the follower asks less often; {advice}")
+    } else if text.starts_with("submodule") && (is_refused(&text) || is_denied(&text)) {
+        format!(
+            "{text}; follow an https address on the host of the submodule, with a token that can read both repositories"
+        )
     } else if text.starts_with("submodule") {
         text
     } else if is_refused(&text) && has_token {
@@ -195,7 +216,7 @@ pub(super) fn failure(
         format!("the server wants a token; set GIT_AUTH_TOKEN, and {}", with("--secret id=GIT_AUTH_TOKEN"))
     } else if is_ssh && text.contains("Host key verification failed") {
         format!("the server has another key than at the first contact; if you know why, {}", with("--accept-host-key"))
-    } else if is_ssh && ["denied", "not found", "not be found"].iter().any(|it| text.contains(it)) {
+    } else if is_ssh && is_denied(&text) {
         format!(
             "the server has refused the deploy key; let this key read the repository, and try again: {}",
             secrets.deploy_key

@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::log::saved;
-use super::repository::{LISTING_TIME_MAX, ListedHead, Repository, failure, is_refused, keep_folders_of};
+use super::repository::{LISTING_TIME_MAX, ListedHead, Repository, failure, is_refused, is_throttled, keep_folders_of};
 use super::step::{FollowerRound, RETRY_PERIOD};
 use super::workspace::Workspace;
 use crate::grpc::router::Router;
@@ -27,6 +27,9 @@ const LOOK_PERIOD: Duration = Duration::from_secs(15);
 
 /// The pause after a refused token. Some servers ban an address after many refusals.
 const REFUSED_PERIOD: Duration = Duration::from_secs(60);
+
+/// The pause after a server has answered with the status 429.
+const THROTTLED_PERIOD: Duration = Duration::from_secs(300);
 
 /// The pause between two searches for the files of removed followers.
 const SWEEP_PERIOD: Duration = Duration::from_secs(300);
@@ -102,6 +105,17 @@ async fn follow(router: Router, api: DockerApi, mut current: watch::Receiver<Arc
     }
 }
 
+/// Returns the pause after a look that has failed with this error of git.
+fn pause_after(error: &str) -> Duration {
+    if is_throttled(error) {
+        THROTTLED_PERIOD
+    } else if is_refused(error) {
+        REFUSED_PERIOD
+    } else {
+        LOOK_PERIOD
+    }
+}
+
 /// The last listing of git, and what the web server has answered just before it.
 struct KnownHeads {
     at: Instant,
@@ -124,7 +138,7 @@ impl FollowerWork {
         let mut listing = pb::BranchListing { asked: round.follower.asked, is_concurrent: true, ..Default::default() };
         let mut pause = LOOK_PERIOD;
         let heads = self.list(round, &mut listing).await.unwrap_or_else(|error| {
-            pause = if is_refused(&error.to_string()) { REFUSED_PERIOD } else { pause };
+            pause = pause_after(&error.to_string());
             listing.error = failure(&round.router, &round.follower, ("look at", true), &error);
             Heads::new()
         });
@@ -168,5 +182,16 @@ impl FollowerWork {
             listing.committed_at = times.into_iter().map(|(it, time_s)| (it, time_s.saturating_mul(1_000))).collect();
         }
         Ok(heads)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn follower_looks_less_often_if_the_server_objects() {
+        let pause = |code| pause_after(&format!("fatal: unable to access: The requested URL returned error: {code}"));
+        assert_eq!([502, 403, 429].map(|code| pause(code).as_secs()), [15, 60, 300]);
     }
 }

@@ -15,7 +15,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
 use skep_docker::{DockerApi, LimitedClient};
 use skep_image::parse_reference;
-use skep_manager::follow::must_wait;
+use skep_manager::follow::wait_of;
 use skep_manager::forward::policy::is_read_only;
 use skep_manager::{Manager, sys};
 use skep_proto::model::rights::USER_HEADER;
@@ -119,11 +119,13 @@ impl StepSocket {
     /// Waits while the stack has a release that a commit must not replace.
     async fn await_turn(&self) {
         let stack = self.stored.rights.stacks.concat();
-        let check = |manager: &Manager| must_wait(&manager.store().read(), &stack, sys::now());
-        let mut is_first = true;
-        while self.router.local.membership.read_manager(check).await == Some(true) {
-            if std::mem::take(&mut is_first) {
-                self.log.add("Waiting while the last release makes progress, runs a job or rolls back");
+        let check = |manager: &Manager| wait_of(&manager.store().read(), &stack, sys::now());
+        let mut told = None;
+        while let Some(wait) = self.router.local.membership.read_manager(check).await.flatten() {
+            if told.as_ref() != Some(&wait.job) {
+                let (what, way_out) = wait.describe(&stack, sys::now());
+                self.log.add(&format!("Waiting, because {what}; {way_out}"));
+                told = Some(wait.job);
             }
             tokio::time::sleep(TURN_PERIOD).await;
         }

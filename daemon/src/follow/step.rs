@@ -123,11 +123,14 @@ impl FollowerRound {
         self.report(Step::Ended(result)).await.map(drop)
     }
 
-    /// Fetches the head of a branch, and deploys it if the leader agrees.
+    /// Fetches the head of a branch or the commit of the order, and deploys it if the leader agrees.
     async fn deploy(&self, fetch: &FollowerOrder, listed: &ListedHead) -> Result<(), Status> {
         let mut workspace = Workspace::new(&self.router);
+        let earlier = (!fetch.commit.is_empty()).then_some(fetch.commit.as_str());
         let fetching = async {
-            Repository::open(&self.router, Arc::clone(&self.follower))?.checkout(listed, workspace.files()).await
+            Repository::open(&self.router, Arc::clone(&self.follower))?
+                .checkout(listed, earlier, workspace.files())
+                .await
         };
         let head = match fetching.await {
             Ok(head) => head,
@@ -136,7 +139,10 @@ impl FollowerRound {
                 return self.end(fetch, CommandEnd { exit_code: Exit::Failed.into(), log }).await;
             }
         };
-        let tag = listed.reference.strip_prefix("refs/tags/").map(|tag| format!("{tag}: ")).unwrap_or_default();
+        let tag = match listed.reference.strip_prefix("refs/tags/") {
+            Some(tag) if earlier.is_none() => format!("{tag}: "),
+            _ => String::new(),
+        };
         let commit = pb::FetchedCommit {
             branch: fetch.branch.clone(),
             commit: head.commit.clone(),
@@ -148,7 +154,7 @@ impl FollowerRound {
         if order.task() != FollowerTask::Deploy {
             return Ok(());
         }
-        let arguments = workspace.prepare_deploy(&self.follower, &order.stack, &head.commit);
+        let arguments = workspace.prepare_deploy(&self.follower, &order, &head.commit);
         let log = Arc::new(StepLog::new(&self.follower.name, &order.stack, &head.commit));
         let exit_code = tokio::select! {
             code = workspace.run(self.socket(&order, &log).await?, arguments) => code,

@@ -110,7 +110,7 @@ async fn try_settings(router: &Router, wanted: &mut pb::Follower, checks_paths: 
     wanted.secrets.get_or_insert_default().known_hosts = repository.known_hosts()?;
     let Some(head) = heads.values().next().filter(|_| checks_paths) else { return Ok(()) };
     let workspace = Workspace::new(router);
-    repository.checkout(head, workspace.files()).await?;
+    repository.checkout(head, None, workspace.files()).await?;
     let folder = workspace.files().join(&wanted.spec().folder);
     let missing = wanted.spec().compose_files.iter().find(|file| folder.join(file).symlink_metadata().is_err());
     missing.map_or(Ok(()), |file| Err(io::Error::other(format!("the commit has no file {file:?}"))))

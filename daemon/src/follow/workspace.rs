@@ -116,15 +116,27 @@ impl Workspace {
     }
 
     /// Returns the arguments that deploy the commit.
-    pub(super) fn prepare_deploy(&mut self, follower: &pb::Follower, stack: &str, commit: &str) -> Vec<String> {
+    pub(super) fn prepare_deploy(
+        &mut self,
+        follower: &pb::Follower,
+        order: &pb::FollowerOrder,
+        commit: &str,
+    ) -> Vec<String> {
         let (spec, secrets) = (follower.spec(), follower.secrets.clone().unwrap_or_default());
         let pb::FollowerSecrets { env_files, env_sources, .. } = secrets;
         (self.folder, self.commit) = (spec.folder.clone(), commit.to_owned());
-        self.input = pb::FollowerInput { follower: follower.name.clone(), env_files, env_sources };
-        let mut arguments = ["stack", "deploy", "--build", stack].map(str::to_owned).to_vec();
+        let changed_variables = order.changed_variables.clone();
+        // A new variable is no occasion for the newer content of a tag.
+        let resolves = match spec.resolve_image.as_str() {
+            "" | "always" if !changed_variables.is_empty() => "changed",
+            written => written,
+        };
+        self.input = pb::FollowerInput { follower: follower.name.clone(), env_files, env_sources, changed_variables };
+        let mut arguments = ["stack", "deploy", "--build", &order.stack].map(str::to_owned).to_vec();
         arguments.push(format!("--follower-input={RUN_DIR}/input"));
         arguments.extend(spec.prune.then(|| "--prune".to_owned()));
-        arguments.extend((!spec.resolve_image.is_empty()).then(|| format!("--resolve-image={}", spec.resolve_image)));
+        arguments.extend((!resolves.is_empty()).then(|| format!("--resolve-image={resolves}")));
+        arguments.extend((!spec.http().is_empty()).then(|| format!("--http={}", spec.http())));
         arguments.extend(spec.compose_files.iter().map(|file| format!("--compose-file={file}")));
         arguments.extend(spec.profiles.iter().map(|profile| format!("--profile={profile}")));
         arguments

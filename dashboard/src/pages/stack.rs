@@ -51,6 +51,12 @@ impl StackSummary {
         html! { @if word != "no" { " " (Badge(Tone::Idle, if word == "yes" { "Confined" } else { "Partly confined" })) } }
     }
 
+    /// Returns the badge of a stack whose follower is paused.
+    fn pause(&self) -> Markup {
+        let is_paused = self.follower.iter().flat_map(|it| &it.stacks).any(|entry| entry.pause.is_some());
+        html! { @if is_paused { " " (Badge(Tone::Idle, "Paused")) } }
+    }
+
     fn state(&self) -> Badge {
         match self.services.iter().map(|service| service.state().0).min() {
             _ if self.revisions.last().is_some_and(|last| last.state() == pb::StackState::Deploying) => {
@@ -109,10 +115,24 @@ async fn branch(view: &ClusterView<'_>, follower: &pb::Follower) -> Markup {
     let log = view.follower_log(&entry.stack).await.unwrap_or_else(|| entry.log.clone());
     let is_open = entry.has_failed() || entry.state() == pb::FollowState::Deploying;
     let commit = html! { code { (entry.short_commit()) } " by " (entry.author) ": " (entry.state_text()) };
+    let steering = html! {
+        @if let Some(pause) = &entry.pause {
+            (pause.reason()) " " (time(pause.at)) " " (PageAction::ResumeFollower.button(view, &pause.name))
+        } @else { (PageAction::PauseFollower.button(view, &entry.stack)) }
+        @if entry.is_open() || entry.wait.is_some() { " " (PageAction::CancelRelease.button(view, &entry.stack)) }
+    };
+    let names = follower.variables().into_keys();
+    let variables = html! {
+        (commas(names.map(|name| html! { code { (name) } @if entry.unreleased_variables.iter().any(|it| it == name) { " (not released)" } })))
+        " " (PageAction::SetVariable.button(view, &follower.name))
+        @if !follower.variables().is_empty() { " " (PageAction::UnsetVariable.button(view, &follower.name)) }
+    };
     facts(&[
         ("Follows", html! { (follower.spec().url) "#" (entry.branch) }),
         ("Last look", if follower.is_paused { "paused".render() } else { time(follower.looked_at) }),
         ("Newest commit", commit),
+        ("Follower", steering),
+        ("Variables", variables),
         ("Built on", follower.manager.render()),
         ("Log", html! { @if !log.is_empty() { details open[is_open] { summary { "Output" } pre { (log) } } } }),
     ])
@@ -132,7 +152,7 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
             let tasks = html! { (bar(stack.state().0, ready, desired)) (ready) "/" (desired) };
             [
                 link("stacks", name),
-                html! { (stack.state()) (stack.confinement()) },
+                html! { (stack.state()) (stack.confinement()) (stack.pause()) },
                 tasks,
                 stack.services.len().render(),
                 commas(last.map(|last| last.number)),
@@ -155,7 +175,7 @@ pub(super) async fn show(view: &ClusterView<'_>, name: &str, tab: Tab) -> Result
     };
     let target = stack.revisions.iter().rev().skip(1).find(|revision| revision.state() == pb::StackState::Completed);
     let actions = target.map(|to| PageAction::RollbackStack.button_to(view, name, to.number)).unwrap_or_default();
-    let actions = html! { (stack.confinement()) (actions) };
+    let actions = html! { (stack.confinement()) (stack.pause()) (actions) };
     let parents = html! { a href="/ui/stacks" { "Stacks" } };
     Ok(WebPage {
         parents,

@@ -1,5 +1,6 @@
 //! The problems of stacks that follow a branch.
 
+use skep_proto::model::Moment;
 use skep_proto::model::follow::follow_command;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::text::shorten;
@@ -11,6 +12,9 @@ use crate::summary::ServiceSummary;
 
 /// A follower without a manager is a problem after this time.
 const UNSEEN_MS: u64 = 5 * 60 * 1_000;
+
+/// A job of a release, or the wait of a commit for a release, is a problem after this time.
+const WAIT_MS: u64 = 5 * 60 * 1_000;
 
 /// A reason has the error, and the last lines of the log that also fit into this size.
 const REASON_BYTES_MAX: usize = 900;
@@ -107,7 +111,30 @@ fn of_follower(follower: &pb::Follower, now: u64) -> Vec<Finding> {
     } else {
         None
     };
-    blind.into_iter().chain(follower.stacks.iter().filter_map(of_commit)).collect()
+    let mut found = Vec::from_iter(blind.into_iter().chain(follower.stacks.iter().filter_map(of_commit)));
+    found.extend(follower.stacks.iter().filter_map(|entry| of_wait(entry, now)));
+    // The previews share the pause of their follower.
+    found.extend(follower.stacks.iter().filter_map(of_pause));
+    found.dedup_by(|next, first| next.id == first.id);
+    found
+}
+
+fn of_pause(entry: &pb::FollowedStack) -> Option<Finding> {
+    let (commit, pause) = entry.waiting_commit().zip(entry.pause.as_ref())?;
+    let (name, stack) = (&pause.name, &entry.stack);
+    let title = format!("{name} is paused, and commit {commit} of {} waits", entry.branch);
+    let advice = format!("when the branch is ready, run `{}`", pause.resume_command());
+    Some(
+        Finding::new(format!("paused/{name}"), Tone::Warning, title, url("stacks", stack))
+            .because(&pause.reason(), &advice),
+    )
+}
+
+fn of_wait(entry: &pb::FollowedStack, now: u64) -> Option<Finding> {
+    let stack = &entry.stack;
+    let (reason, advice) = entry.wait.as_ref().filter(|wait| now >= wait.since + WAIT_MS)?.describe(stack, Moment(now));
+    let title = format!("The release of {stack} does not end");
+    Some(Finding::new(format!("release/{stack}"), Tone::Warning, title, url("stacks", stack)).because(&reason, &advice))
 }
 
 fn of_commit(entry: &pb::FollowedStack) -> Option<Finding> {
@@ -186,8 +213,23 @@ mod tests {
             ..Default::default()
         };
         let good = || with(FollowState::Deployed, 0);
+        let edited = |edit: &dyn Fn(&mut pb::FollowedStack)| {
+            let mut follower = good();
+            edit(&mut follower.stacks[0]);
+            follower
+        };
+        let paused = |is_due| {
+            let pause = Some(pb::FollowerPause { name: "shop".into(), author: "ann".into(), at: 1, is_rollback: true });
+            edited(&|it| (it.pause, it.head) = (pause.clone(), Some(pb::HeldCommit { commit: "def".into(), is_due })))
+        };
+        let waiting =
+            |since| edited(&|it| it.wait = Some(pb::FollowerWait { job: "migrate".into(), since, is_rollback: false }));
         for (follower, expected) in [
             (good(), ""),
+            (paused(false), ""),
+            (paused(true), "paused/shop: ann has rolled the stack back"),
+            (waiting(2), ""),
+            (waiting(1), "release/shop: the job migrate has run for 5 minutes"),
             (with(FollowState::NoRoom, 0), ""),
             (with(FollowState::Replaced, 1), ""),
             (with(FollowState::Failed, 1), "commit/shop/abc: failed to build"),

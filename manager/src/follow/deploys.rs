@@ -1,15 +1,20 @@
 //! Restricts the deploys of followers, and keeps a follower in step with the changes of its stacks.
 
+use std::collections::BTreeSet;
+
+use prost::Message;
 use skep_image_reference::ImageReference;
 use skep_proto::model::backup_policy::POLICY_LABEL;
 use skep_proto::model::confine::CONFINE_LABEL;
-use skep_proto::model::follow::TOKEN_PREFIX;
+use skep_proto::model::follow::{TOKEN_PREFIX, follow_command};
 use skep_proto::model::{Moment, Seed};
 use skep_proto::pb::{self, FollowState, StackOrigin};
 
-use super::facts::{PREVIEW_LABEL, change_since, changes_for, may_deploy};
+use super::facts::{PREVIEW_LABEL, changes_for, may_deploy, released_at, revisions, running_commit, source_of};
+use super::pause::{is_held, pause_of};
 use super::steps::restart;
-use super::{login, release};
+use super::{login, release, variables};
+use crate::feature::SAFE_DEFAULTS;
 use crate::requests::ApiError;
 use crate::stack::StackTransaction;
 use crate::stack::deploy::deploy;
@@ -27,6 +32,33 @@ fn is_follower(author: &str) -> bool {
     author.strip_prefix("token:").is_some_and(|name| name.starts_with(TOKEN_PREFIX))
 }
 
+/// Returns the services that are in a stack because its files had them. Those that a deploy has kept without its
+/// files are the user's, and so are those that were added by hand.
+pub(super) fn services_in_files(state: &State, stack: &str) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for deploy in revisions(state, stack).iter().filter(|it| it.origin() == StackOrigin::Deploy) {
+        let specs = pb::StackSnapshot::decode(deploy.snapshot.clone()).unwrap_or_default().services;
+        names.extend(specs.into_iter().map(|spec| spec.name));
+        names.retain(|name| !deploy.orphans.contains(name));
+    }
+    names
+}
+
+/// Returns the message and the author of a release. They name changed variables, and who has changed them.
+fn signature(state: &State, follower: &pb::Follower, entry: &pb::FollowedStack) -> (String, String) {
+    let (subject, committer) = (&entry.subject, format!("git:{}", entry.author));
+    let names = variables::unreleased(state, follower, &entry.stack);
+    if names.is_empty() || released_at(state, &entry.stack) == 0 {
+        return (subject.clone(), committer);
+    }
+    let authors = BTreeSet::from_iter(names.iter().map(|name| follower.variable_changes[name].author.as_str()));
+    let (names, authors) = (names.join(", "), Vec::from_iter(authors).join(", "));
+    match running_commit(state, entry).is_some_and(|running| entry.commit.starts_with(running)) {
+        true => (format!("variables {names}"), authors),
+        false => (format!("{subject}; variables {names} by {authors}"), committer),
+    }
+}
+
 /// Completes the request of a follower. Its client has read the repository, so nothing that it says is trusted.
 pub(crate) fn restrict(state: &State, author: &str, request: &mut pb::DeployStackRequest) {
     let Some(stack) = request.spec.as_mut().filter(|_| is_follower(author)) else { return };
@@ -34,12 +66,8 @@ pub(crate) fn restrict(state: &State, author: &str, request: &mut pb::DeployStac
     request.allow_new_data_for.clear();
     request.no_judge = false;
     let Some((follower, entry)) = followed(state, &stack.name) else { return };
-    (request.commit, request.note) = (entry.short_commit().to_owned(), entry.subject.clone());
-    // A rollback during the build does not drop the commit. `record` keeps it from repeating the undone release.
-    let rival = request.base.as_ref().and_then(|base| change_since(state, &stack.name, base.revision));
-    if rival.is_some_and(|it| it.origin() == StackOrigin::Rollback) {
-        request.base = None;
-    }
+    (request.commit, request.note) = (entry.short_commit().to_owned(), signature(state, follower, entry).0);
+    request.prune_services = Vec::from_iter(services_in_files(state, &stack.name));
     for spec in stack.services.iter_mut().flat_map(|service| &mut service.spec) {
         if follower.makes_previews() {
             spec.labels.retain(|key, _| !key.starts_with(POLICY_LABEL));
@@ -89,8 +117,7 @@ pub(crate) fn plan(
     Ok(planned)
 }
 
-/// Adds to the deploy of a follower what the follower must remember. If a rollback by hand must stay, nothing
-/// else remains of the deploy.
+/// Adds to the deploy of a follower what the follower must remember.
 pub(crate) fn record(
     state: &State,
     author: &str,
@@ -101,11 +128,11 @@ pub(crate) fn record(
     let stack = request.spec.as_ref().filter(|_| is_follower(author) && planned.plan.problems.is_empty());
     let Some((follower, entry)) = stack.and_then(|stack| followed(state, &stack.name)) else { return planned };
     let next = edited(follower, entry, |own| {
-        if !release::admit(state, own, request) {
-            planned.changes.clear();
-            restart(own, FollowState::Replaced);
-            own.ended_at = now.0;
-        } else if let Some(Change::ChangeStack { id, .. }) = planned.changes.last()
+        release::admit(state, own, request, now);
+        if state.feature_level() >= SAFE_DEFAULTS && !planned.plan.undone.is_empty() {
+            own.undone.clone_from(&planned.plan.undone);
+        }
+        if let Some(Change::ChangeStack { id, .. }) = planned.changes.last()
             && follower.makes_previews()
         {
             own.preview_id = id.to_string();
@@ -116,14 +143,32 @@ pub(crate) fn record(
     planned
 }
 
-/// Fails if [`record`] has kept a rollback.
-pub(crate) fn check_deployed(state: &State, author: &str, stack: &str) -> Result<(), ApiError> {
-    let found = followed(state, stack).filter(|_| is_follower(author));
-    if found.is_none_or(|(_, entry)| entry.state() != FollowState::Replaced) {
-        return Ok(());
+/// Tells the user of a rollback that it pauses the follower, and which variables go back.
+pub(crate) fn explain_rollback(state: &State, stack: &str, mut planned: StackTransaction) -> StackTransaction {
+    let Some(Change::ChangeStack { change, .. }) = planned.changes.last() else { return planned };
+    let (Some((follower, entry)), Some(rollback)) = (followed(state, stack), change.added.last()) else {
+        return planned;
+    };
+    let mut notices = Vec::new();
+    if pause_of(state, follower, entry).is_none() {
+        notices.push(format!("the follower deploys no commit until `{} --resume`", follow_command(&entry.stack)));
     }
-    let problem = "a user has rolled this release back, and that stays".to_owned();
-    Err(ApiError::Stack { action: "deploy", name: stack.to_owned(), problem })
+    let names =
+        variables::changed_after(follower, source_of(state, stack, rollback.restores).map_or(0, |it| it.created_at));
+    if !names.is_empty() {
+        let (names, stack) = (names.join(", "), &entry.stack);
+        notices.push(format!(
+            "the variables {names} go back; `skep stack env apply {stack}` applies the stored ones again"
+        ));
+    }
+    let step = |notice| pb::StackStep {
+        kind: "follower".to_owned(),
+        name: follower.name.clone(),
+        notice,
+        ..Default::default()
+    };
+    planned.plan.steps.extend(notices.into_iter().map(step));
+    planned
 }
 
 /// Returns the warning for a user who deploys into a preview, with the name of a service that can carry it.
@@ -169,15 +214,18 @@ fn is_deploy(change: &Change) -> bool {
     matches!(change, Change::ChangeStack { change, .. } if change.added.iter().any(|it| it.origin() == StackOrigin::Deploy))
 }
 
-/// Signs a revision with the author of its commit. Fails if the stack is not the follower's.
+/// Signs a revision with the author of its commit. Fails if the stack is not the follower's, or is paused.
 fn sign(state: &State, stack: &str, changes: &mut [Change]) -> Result<(), &'static str> {
     let found =
         followed(state, stack).filter(|(follower, entry)| !follower.makes_previews() || may_deploy(state, entry));
-    let (_, entry) = found.ok_or("it does not belong to the follower")?;
+    let (follower, entry) = found.ok_or("it does not belong to the follower")?;
+    if is_held(state, follower, entry) {
+        return Err("its follower is paused");
+    }
     if let Some(Change::ChangeStack { change, .. }) = changes.last_mut()
         && let Some(revision) = change.added.last_mut()
     {
-        revision.author = format!("git:{}", entry.author);
+        revision.author = signature(state, follower, entry).1;
     }
     Ok(())
 }

@@ -1,22 +1,72 @@
 //! Reads from the state what has become of a followed stack, and whom it belongs to.
 
-use skep_proto::model::follow::TOKEN_PREFIX;
+use skep_proto::model::follow::{COMMIT_LEN, TOKEN_PREFIX};
 use skep_proto::model::image::repository_stack;
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DataKind, NodeData, ObjectKind};
+use skep_proto::model::{DataKind, Moment, NodeData, ObjectKind, Service};
 use skep_proto::pb::{self, FollowState, FollowedStack, StackOrigin, StackState};
 
+use super::pause::pause_of;
+use super::release::wait_of;
+use super::variables::{names_in, unreleased};
+use crate::feature::SAFE_DEFAULTS;
+use crate::stack::has_tasks_of;
 use crate::store::{Change, State};
 
 /// The label of each service that a follower has deployed as a preview. A rollback restores it with the spec.
 pub(super) const PREVIEW_LABEL: &str = "skep.stack.preview-of";
 
-fn revisions<'a>(state: &'a State, stack: &str) -> &'a [pb::StackRevision] {
+pub(super) fn revisions<'a>(state: &'a State, stack: &str) -> &'a [pb::StackRevision] {
     state.stack(stack).map_or(&[][..], |(_, content)| &content.revisions)
 }
 
 pub(super) fn newest_revision(state: &State, stack: &str) -> u64 {
     revisions(state, stack).last().map_or(0, |revision| revision.number)
+}
+
+/// Returns the deploy whose files a revision runs, as far as the history still has it.
+pub(super) fn source_of<'a>(state: &'a State, stack: &str, number: u64) -> Option<&'a pb::StackRevision> {
+    let revision = revisions(state, stack).iter().find(|it| it.number == number)?;
+    let earlier = match revision.origin() {
+        StackOrigin::Deploy => return Some(revision),
+        StackOrigin::Rollback => revision.restores,
+        StackOrigin::Found => number - 1,
+    };
+    source_of(state, stack, earlier).or(Some(revision))
+}
+
+/// Returns the time at which a user has taken one service out of the follower's last release, with `service rollback`.
+pub(super) fn service_rollback(state: &State, entry: &FollowedStack) -> Option<Moment> {
+    if state.feature_level() < SAFE_DEFAULTS {
+        return None;
+    }
+    let newest = revisions(state, &entry.stack).last().filter(|it| it.state() == StackState::Completed)?;
+    let since = Moment(entry.release.as_ref()?.at.max(newest.created_at));
+    let began = |service: &Service| {
+        let update = service.update_status.as_ref().filter(|it| it.started_at > since)?;
+        (update.rollback.as_ref()?.cause.is_none() && !has_tasks_of(newest, service)).then_some(update.started_at)
+    };
+    state.services_of_stack(&entry.stack).filter_map(|service| began(service)).max()
+}
+
+/// Returns the commit that all services of a stack run, or the start of its id. A deploy by hand may have none.
+pub(super) fn running_commit<'a>(state: &'a State, entry: &'a FollowedStack) -> Option<&'a str> {
+    if service_rollback(state, entry).is_some() {
+        return None;
+    }
+    let newest = newest_revision(state, &entry.stack);
+    let commit = match &entry.release {
+        // The commit has changed nothing, and so has no revision.
+        Some(last) if last.revision == newest && !last.commit.is_empty() => &last.commit,
+        _ => &source_of(state, &entry.stack, newest)?.commit,
+    };
+    (commit.len() >= COMMIT_LEN && commit.bytes().all(|it| it.is_ascii_hexdigit())).then_some(commit)
+}
+
+/// Returns the time at which the last completed revision of a stack has got its variables.
+pub(super) fn released_at(state: &State, stack: &str) -> u64 {
+    let completed = revisions(state, stack).iter().rfind(|it| it.state() == StackState::Completed);
+    completed.and_then(|it| source_of(state, stack, it.number)).map_or(0, |source| source.created_at)
 }
 
 /// Returns the revision that the newest try of a commit has made.
@@ -25,23 +75,28 @@ pub(super) fn own_revision<'a>(state: &'a State, entry: &FollowedStack) -> Optio
     later.rfind(|it| it.origin() == StackOrigin::Deploy && it.commit == entry.short_commit())
 }
 
-/// Returns the newest revision after the number `since` that is not the work of the managers.
-pub(super) fn change_since<'a>(state: &'a State, stack: &str, since: u64) -> Option<&'a pb::StackRevision> {
+/// Returns the revisions after the number `since` that are not the work of the managers.
+pub(super) fn changes_since<'a>(
+    state: &'a State,
+    stack: &str,
+    since: u64,
+) -> impl DoubleEndedIterator<Item = &'a pb::StackRevision> + use<'a> {
     let all = revisions(state, stack);
-    let is_automatic = |revision: &pb::StackRevision| {
+    let is_automatic = move |revision: &pb::StackRevision| {
         revision.origin() == StackOrigin::Found
             || all.iter().any(|it| it.number + 1 == revision.number && it.state() == StackState::RolledBack)
     };
-    all.iter().rfind(|revision| revision.number > since && !is_automatic(revision))
+    all.iter().filter(move |revision| revision.number > since && !is_automatic(revision))
 }
 
 /// Returns whether a user has deployed or rolled back the stack after this commit. A rollback does not replace
 /// a commit that has not reached the stack.
 pub(super) fn is_replaced(state: &State, entry: &FollowedStack) -> bool {
     let own = own_revision(state, entry);
-    let has_run = own.is_some() || entry.state() == FollowState::Deployed;
-    let change = change_since(state, &entry.stack, own.map_or(entry.base_revision, |own| own.number));
+    let has_run = own.is_some() || entry.state() == FollowState::Deployed || entry.head.is_some();
+    let change = changes_since(state, &entry.stack, own.map_or(entry.base_revision, |own| own.number)).next_back();
     change.is_some_and(|change| has_run || change.origin() != StackOrigin::Rollback)
+        || (has_run && service_rollback(state, entry).is_some())
 }
 
 fn has_services(state: &State, stack: &str) -> bool {
@@ -99,24 +154,37 @@ pub(super) fn has_room(follower: &pb::Follower, entry: &FollowedStack) -> bool {
     !follower.makes_previews() || has_place(entry) || free_places(follower) > 0
 }
 
-/// Returns a follower as users see it.
-pub(super) fn shown(state: &State, follower: &pb::Follower) -> pb::Follower {
-    let show = |entry: &FollowedStack| {
-        let seen = match entry.state() {
-            FollowState::Deployed if !has_services(state, &entry.stack) => FollowState::Replaced,
-            FollowState::Deployed | FollowState::Failed | FollowState::RolledBack if is_replaced(state, entry) => {
-                FollowState::Replaced
-            }
-            FollowState::Waiting if !has_room(follower, entry) => FollowState::NoRoom,
-            stored => stored,
-        };
-        FollowedStack { state: seen.into(), release: None, ..entry.clone() }
+fn shown_entry(state: &State, follower: &pb::Follower, entry: &FollowedStack, now: Moment) -> FollowedStack {
+    let (pause, mut head) = (pause_of(state, follower, entry), entry.head.clone());
+    let seen = match entry.state() {
+        FollowState::Waiting if pause.is_some() && head.is_none() => {
+            head = Some(pb::HeldCommit { commit: entry.commit.clone(), is_due: true });
+            FollowState::Replaced
+        }
+        FollowState::Deploying => FollowState::Deploying,
+        _ if pause.is_none() && head.as_ref().is_some_and(|head| head.is_due) => FollowState::Waiting,
+        FollowState::Deployed if !has_services(state, &entry.stack) => FollowState::Replaced,
+        FollowState::Deployed | FollowState::Failed | FollowState::RolledBack if is_replaced(state, entry) => {
+            FollowState::Replaced
+        }
+        FollowState::Waiting if !has_room(follower, entry) => FollowState::NoRoom,
+        stored => stored,
     };
+    let is_next = seen == FollowState::Deploying && own_revision(state, entry).is_none();
+    let wait = wait_of(state, &entry.stack, now).filter(|wait| is_next || !wait.job.is_empty());
+    // A variable that no service uses causes no revision.
+    let unreleased_variables =
+        if seen == FollowState::Deployed { Vec::new() } else { unreleased(state, follower, &entry.stack) };
+    FollowedStack { state: seen.into(), release: None, head, pause, wait, unreleased_variables, ..entry.clone() }
+}
+
+/// Returns a follower as users see it.
+pub(super) fn shown(state: &State, follower: &pb::Follower, now: Moment) -> pb::Follower {
     let node = follower.node.parse().ok().and_then(|id| state.node(id)).filter(|_| !state.is_vacant(follower));
     pb::Follower {
         name: follower.name.clone(),
         spec: follower.spec.clone(),
-        stacks: follower.stacks.iter().map(show).collect(),
+        stacks: follower.stacks.iter().map(|entry| shown_entry(state, follower, entry, now)).collect(),
         manager: node.map(|node| node.description.hostname.clone()).unwrap_or_default(),
         looked_at: follower.looked_at,
         error: follower.error.clone(),
@@ -125,14 +193,16 @@ pub(super) fn shown(state: &State, follower: &pb::Follower) -> pb::Follower {
         is_paused: follower.is_paused,
         seen: follower.seen,
         holdings: follower.secrets.as_ref().map(holdings),
+        pauses: follower.pauses.clone().into_iter().filter(|(name, _)| *name == follower.name).collect(),
+        variable_changes: follower.variable_changes.clone(),
         ..Default::default()
     }
 }
 
 fn holdings(secrets: &pb::FollowerSecrets) -> pb::FollowerHoldings {
-    let file = |place| {
-        let pb::EnvFileSource { name, variables, .. } = secrets.env_sources.get(place).cloned().unwrap_or_default();
-        pb::EnvFileSource { name, variables, ..Default::default() }
+    let file = |place: usize| {
+        let name = secrets.env_sources.get(place).map(|it| it.name.clone()).unwrap_or_default();
+        pb::EnvFileSource { name, variables: names_in(&secrets.env_files[place]), ..Default::default() }
     };
     pb::FollowerHoldings {
         env_files: (0..secrets.env_files.len()).map(file).collect(),

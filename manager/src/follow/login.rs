@@ -5,6 +5,7 @@ use skep_proto::model::route::passwords::PasswordFile;
 use skep_proto::model::stack::stack_of;
 use skep_proto::pb;
 
+use super::deploys::services_in_files;
 use super::facts::owns;
 use crate::requests::owner::owner_of;
 use crate::store::{Change, State, put_login};
@@ -71,10 +72,14 @@ pub(super) fn add(state: &State, follower: &pb::Follower, stack: &mut pb::StackS
     if let Some(secret) = secrets.find(|it| it.name.eq_ignore_ascii_case(settings.basic_auth())) {
         return Err(format!("the files declare the secret {} of its login; give theirs another name", secret.name));
     }
+    let pruned = services_in_files(state, &stack.name);
     for live in state.services_of_stack(&stack.name).filter(|it| !it.removing && !settings.prune) {
         let (name, spec) = (&live.spec.name, &live.spec);
         let is_omitted = stack.services.iter().all(|it| !it.name().eq_ignore_ascii_case(name.as_str()));
-        if is_omitted && (!spec.ports.is_empty() || put_login(settings, &mut spec.routes.clone())) {
+        if is_omitted
+            && !pruned.contains(name.as_str())
+            && (!spec.ports.is_empty() || put_login(settings, &mut spec.routes.clone()))
+        {
             return Err(format!(
                 "service {name} is not in the files, and lacks the login; run `skep service rm {name}`"
             ));

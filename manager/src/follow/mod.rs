@@ -3,30 +3,32 @@
 //! - **Owns** the followers in the store, and one API token for each running step.
 //! - **Input and output.** The daemon reports each listing, fetch and result, and gets its next order
 //!   (`steps`). Its deploy is an ordinary call with that token, which `deploys` restricts and signs.
-//! - **Invariants.** Only a new head, new settings or a user's request causes a deploy. Each branch has at most
-//!   one step, and its token ends with that step. A preview becomes the follower's in the
+//! - **Invariants.** Only a new head, new settings or a user's request causes a deploy. During a pause, only the commit
+//!   that runs is deployed. Each branch has at most one step, and its token ends with that step. A preview becomes the follower's in the
 //!   transaction that creates it, stops being so with a user's deploy, and nothing else is removed.
 //! - **Crash and leader change.** A listing names the running steps, so it shows an interrupted deploy. The
 //!   history of the stack then says whether to wait for it or to repeat it. The daemon sends a new leader its `logs`.
 //! - **Why not always the leader's daemon?** A build on another node has no cache, and so replaces all
 //!   built services. The follower moves only if its manager is down.
 //!
-//! Read next: `settings` (requests of users), `steps`, then `facts` (what the state says about a stack)
-//! and `release` (when a commit waits for a release, or leaves a rollback alone).
+//! Read next: `settings` and `variables` (requests of users), `steps`, then `facts` (what the state says about a stack),
+//! `pause` (which commit may be deployed) and `release` (when it waits for the last one).
 
 pub(crate) mod deploys;
 mod facts;
 mod login;
 mod logs;
 mod news;
+mod pause;
 mod release;
 mod service;
 mod settings;
 mod steps;
 #[cfg(test)]
 mod tests;
+mod variables;
 
-pub use release::must_wait;
+pub use release::wait_of;
 pub(crate) use service::FollowService;
 pub use settings::merged;
 
@@ -43,6 +45,10 @@ pub(crate) enum FollowError {
     Preview { stack: String, follower: String },
     #[error("follow a branch: {0}")]
     Refused(String),
+    #[error("change the variables: {0}")]
+    Variables(String),
+    #[error("cancel the deploy of {name}: {why}")]
+    Cancel { name: String, why: String },
     #[error(transparent)]
     Write(#[from] ProposeError),
 }

@@ -1,4 +1,4 @@
-//! Tells the webhook once that a preview is ready, or that a new branch gets none.
+//! Tells the webhook once that a preview is ready, that a new branch gets none, or that a commit has undone changes by hand.
 
 use skep_proto::model::Moment;
 use skep_proto::model::follow::follow_command;
@@ -33,6 +33,16 @@ fn without_room(follower: &pb::Follower, entry: &FollowedStack) -> pb::SwarmProb
     }
 }
 
+fn undone(entry: &FollowedStack, changes: &[String]) -> pb::SwarmProblem {
+    pb::SwarmProblem {
+        id: format!("undone/{}", entry.stack),
+        title: format!("Commit {} of {} has undone changes by hand", entry.short_commit(), entry.stack),
+        reason: changes.join("; "),
+        advice: "to keep such a change, write it into the Compose file or into a variable".to_owned(),
+        ..Default::default()
+    }
+}
+
 /// Returns the change that posts what is new in `follower`, and marks its previews as announced.
 pub(super) fn announce(
     state: &State,
@@ -40,13 +50,21 @@ pub(super) fn announce(
     follower: &mut pb::Follower,
     now: Moment,
 ) -> Option<Change> {
-    if !follower.makes_previews() {
-        return None;
-    }
-    let mut news = Vec::new();
-    for entry in follower.stacks.iter_mut().filter(|it| it.state() == FollowState::Deployed && !it.is_announced) {
-        entry.is_announced = true;
-        news.push(ready(state, entry));
+    let (mut news, makes_previews) = (Vec::new(), follower.makes_previews());
+    for entry in &mut follower.stacks {
+        match entry.state() {
+            FollowState::Deployed if makes_previews && !entry.is_announced => {
+                entry.is_announced = true;
+                news.push(ready(state, entry));
+            }
+            FollowState::Deployed if !entry.undone.is_empty() => {
+                let changes = std::mem::take(&mut entry.undone);
+                news.push(undone(entry, &changes));
+            }
+            // The rollback has restored them.
+            FollowState::RolledBack | FollowState::Replaced => entry.undone.clear(),
+            _ => {}
+        }
     }
     // The entries of new branches are the last ones.
     let is_new = |entry: &&FollowedStack| stored.has_listed && stored.stacks.iter().all(|it| it.branch != entry.branch);

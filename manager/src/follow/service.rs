@@ -9,14 +9,15 @@ use skep_proto::model::follow::TOKEN_PREFIX;
 use skep_proto::model::{Allowance, ApiRights, ApiRole, ApiToken, ApiTokenId, BearerToken, JoinToken, Moment, NodeId};
 use skep_proto::pb::follower_report::Step;
 use skep_proto::pb::followers_server::Followers;
-use skep_proto::pb::{self, FollowerTask};
+use skep_proto::pb::{self, FollowerAction, FollowerTask};
 use tonic::{Request, Response, Status};
 
 use super::facts::{changes_ending, changes_for, shown};
 use super::logs::FollowerLogs;
-use super::{FollowError, login, news, settings, steps};
+use super::{FollowError, login, news, pause, release, settings, steps, variables};
 use crate::caller::{Caller, ForwardedBy};
 use crate::requests::confine::stack_mark;
+use crate::store::run::review::author;
 use crate::store::{Change, ProposeError, Refusal, State, Store, Transaction};
 use crate::sys;
 
@@ -74,8 +75,10 @@ impl FollowService {
     }
 }
 
-fn asked(state: &State, follower: pb::Follower) -> (Vec<Change>, pb::AskedLook) {
-    let look = pb::AskedLook { follower: follower.name.clone(), number: follower.asked, at: sys::now().0 };
+fn asked(state: &State, mut follower: pb::Follower) -> (Vec<Change>, pb::AskedLook) {
+    let now = sys::now();
+    let variables = Some(variables::record(state, &mut follower, &author().unwrap_or_default(), now));
+    let look = pb::AskedLook { follower: follower.name.clone(), number: follower.asked, at: now.0, variables };
     (changes_for(state, follower), look)
 }
 
@@ -85,6 +88,31 @@ fn configured(state: &State, follower: pb::Follower) -> (Vec<Change>, pb::AskedL
     let (mut changes, look) = asked(state, follower);
     changes.append(&mut logins);
     (changes, look)
+}
+
+fn plan_control(state: &State, request: &pb::ControlFollowerRequest) -> Planned<pb::AskedLook> {
+    let (mut follower, mut of_stacks) = (settings::named(state, &request.name)?, Vec::new());
+    let (author, now) = (author().unwrap_or_default(), sys::now());
+    let name = if follower.name.eq_ignore_ascii_case(&request.name) { &follower.name } else { &request.name }.clone();
+    match request.action() {
+        FollowerAction::Unspecified => return Err(FollowError::Invalid("the request has no action".to_owned())),
+        FollowerAction::Pause => {
+            follower.pauses.entry(name.clone()).or_insert(pb::FollowerPause {
+                name,
+                author,
+                at: now.0,
+                is_rollback: false,
+            });
+        }
+        FollowerAction::Resume => pause::resume(state, &mut follower, &name, now)?,
+        FollowerAction::Cancel => {
+            of_stacks = release::cancel(state, &mut follower, request, (&author, now), sys::seed())?
+        }
+    }
+    follower.asked += 1;
+    let (mut changes, look) = asked(state, follower);
+    changes.append(&mut of_stacks);
+    Ok((changes, look))
 }
 
 /// Returns a token with the rights of a deployer of one stack.
@@ -159,6 +187,16 @@ impl Followers for FollowService {
         self.write(|state| Ok(asked(state, settings::look_now(state, &wanted, sys::now())?))).await
     }
 
+    async fn control_follower(&self, request: Request<pb::ControlFollowerRequest>) -> RpcResult<pb::AskedLook> {
+        let request = self.on_manager(request)?.0;
+        self.write(|state| plan_control(state, &request)).await
+    }
+
+    async fn update_variables(&self, request: Request<pb::UpdateVariablesRequest>) -> RpcResult<pb::AskedLook> {
+        let request = self.on_manager(request)?.0;
+        self.write(|state| Ok(asked(state, settings::set_variables(state, &request, sys::now())?))).await
+    }
+
     async fn get_follower_log(&self, request: Request<pb::FollowerLogRequest>) -> RpcResult<pb::FollowerLog> {
         let (request, state) = (self.on_manager(request)?.0, self.store.read());
         let mut entries = state.followers().flat_map(|follower| follower.live_stacks());
@@ -172,7 +210,7 @@ impl Followers for FollowService {
         self.write(|state| {
             let follower = state.follower(&name).ok_or_else(|| settings::missing(state, &name))?;
             let removed = pb::Follower { is_removed: true, ..pb::Follower::clone(follower) };
-            Ok((changes_for(state, removed), shown(state, follower)))
+            Ok((changes_for(state, removed), shown(state, follower, sys::now())))
         })
         .await
     }
@@ -181,7 +219,7 @@ impl Followers for FollowService {
         self.on_manager(request)?;
         let (state, mut looks) = (self.store.read(), self.looks.lock());
         looks.retain(|name, _| state.follower(name).is_some());
-        let mut followers: Vec<_> = state.followers().map(|follower| shown(&state, follower)).collect();
+        let mut followers: Vec<_> = state.followers().map(|follower| shown(&state, follower, sys::now())).collect();
         for follower in followers.iter_mut().filter(|follower| follower.looked_at != 0) {
             follower.looked_at = follower.looked_at.max(looks.get(&follower.name).copied().unwrap_or(0));
         }

@@ -1,15 +1,17 @@
 //! Applies the requests of users to a follower, and names its previews.
 
 use prost::Message;
-use skep_proto::model::follow::{RepositoryAddress, follow_command};
+use skep_proto::model::follow::{RepositoryAddress, follow_command, quoted_name};
 use skep_proto::model::route::is_public_wildcard;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Allowance, Moment, NodeId, ServiceName};
 use skep_proto::pb::{self, FollowState};
 
-use super::facts::is_replaced;
+use super::facts::{is_replaced, newest_revision};
+use super::pause::{NewSettings, queue_head, release_settings};
 use super::steps::queue;
-use super::{FollowError, login, release};
+use super::{FollowError, login, pause, variables};
+use crate::feature::SAFE_DEFAULTS;
 use crate::store::State;
 
 /// Further followers, and larger settings, are refused.
@@ -118,6 +120,7 @@ pub fn merged(stored: &pb::Follower, update: &pb::UpdateFollowerRequest) -> pb::
     replace(&mut spec.basic_auth, new.basic_auth);
     replace(&mut spec.forward_auth, new.forward_auth);
     replace(&mut spec.wildcard, new.wildcard);
+    replace(&mut spec.http, new.http);
     spec.allowed.extend(new.allowed.into_iter().filter(|it| !stored.spec().allowed.contains(it)));
     secrets.registry_logins.extend(given.registry_logins);
     replace(&mut secrets.known_hosts, given.known_hosts);
@@ -139,14 +142,7 @@ pub fn merged(stored: &pb::Follower, update: &pb::UpdateFollowerRequest) -> pb::
     pb::FollowStackRequest { name, spec: Some(spec), secrets: Some(secrets) }
 }
 
-/// Returns whether an env file goes, and no new one sets some of its variables. A file may get another name.
-fn loses_variables(stored: &pb::Follower, next: &pb::Follower) -> bool {
-    let new = || next.secrets.iter().flat_map(|it| &it.env_sources);
-    let gone = stored.secrets.iter().flat_map(|it| &it.env_sources).filter(|old| new().all(|it| it.name != old.name));
-    gone.flat_map(|old| &old.variables).any(|name| new().all(|it| !it.variables.contains(name)))
-}
-
-/// Returns the follower after an update. Refuses to drop the only copy of its files.
+/// Returns the follower after an update. Refuses to drop the only copy of its variables.
 pub(super) fn update(
     state: &State,
     update: &pb::UpdateFollowerRequest,
@@ -166,11 +162,14 @@ pub(super) fn update(
         "HEAD".clone_into(&mut spec.branch);
     }
     let follower = follow(state, &request, node, now)?;
-    let env_files = |it: &pb::Follower| it.secrets.as_ref().map_or(0, |secrets| secrets.env_files.len());
-    let (what, flag) = if env_files(&follower) < env_files(&stored) || loses_variables(&stored, &follower) {
-        ("an env file, of which the swarm may have the only copy", "--env-file")
+    let dropped = variables::differences(&stored, &follower).dropped;
+    let (what, flag) = if !dropped.is_empty() {
+        (
+            format!("the variables {}, of which the swarm may have the only copy", dropped.join(", ")),
+            "--env-file with each one",
+        )
     } else if follower.spec().compose_files.len() < stored.spec().compose_files.len() {
-        ("a Compose file", "-c")
+        ("a Compose file".to_owned(), "-c for each file")
     } else {
         return Ok(follower);
     };
@@ -182,7 +181,7 @@ pub(super) fn update(
         if has_address { ", leave out the address to change single settings" } else { "" },
     );
     Err(FollowError::Refused(format!(
-        "the command would drop {what}; give {flag} for each file that `{command} --show` lists{way}, or add --force"
+        "the command would drop {what}; give {flag} that `{command} --show` lists{way}, or add --force"
     )))
 }
 
@@ -233,7 +232,8 @@ pub(super) fn follow(
         // Another address of the same stack must not bring back a release that was rolled back.
         let kept = follower.stacks.pop().filter(|_| !follower.makes_previews()).map(|entry| {
             let (stack, branch) = (entry.stack, spec.branch.clone());
-            pb::FollowedStack { stack, branch, release: entry.release, ..Default::default() }
+            let base_revision = newest_revision(state, &stack);
+            pb::FollowedStack { stack, branch, base_revision, release: entry.release, ..Default::default() }
         });
         (follower.stacks, follower.has_listed) = (Vec::from_iter(kept), false);
     }
@@ -242,19 +242,47 @@ pub(super) fn follow(
     }
     let old = follower.secrets.take().unwrap_or_default();
     let (max_previews, wildcard) = (spec.max_previews, spec.wildcard.clone());
-    let deploys_again = pb::FollowSpec { max_previews, wildcard, ..follower.spec().clone() } != spec
-        || old.env_files != secrets.env_files
-        || old.env_sources != secrets.env_sources
+    let is_configured = pb::FollowSpec { max_previews, wildcard, ..follower.spec().clone() } != spec
         || old.registry_logins != secrets.registry_logins;
-    if deploys_again {
-        follower.generation = now.0.max(follower.generation + 1);
-        let is_wanted = |state| !matches!(state, FollowState::Dormant | FollowState::Removing);
-        follower.stacks.iter_mut().filter(|entry| is_wanted(entry.state())).for_each(|entry| queue(state, entry));
+    if is_configured {
+        deploy_again(state, &mut follower, name, NewSettings::Others, now);
+    } else if old.env_files != secrets.env_files || old.env_sources != secrets.env_sources {
+        deploy_again(state, &mut follower, name, NewSettings::Variables, now);
     }
     if state.is_vacant(&follower) || !follower.error.is_empty() {
         follower.node = node.to_string();
     }
     (follower.spec, follower.secrets, follower.is_paused) = (Some(spec), Some(secrets), false);
+    Ok(ask(state, follower, name))
+}
+
+/// Ends the running steps of a follower, and releases its settings.
+fn deploy_again(state: &State, follower: &mut pb::Follower, name: &str, new: NewSettings, now: Moment) {
+    follower.generation = now.0.max(follower.generation + 1);
+    if new == NewSettings::Others && state.feature_level() >= SAFE_DEFAULTS {
+        follower.configured_at = now.0;
+    }
+    release_settings(state, follower, name, new);
+}
+
+/// Returns the follower after a change of single variables.
+pub(super) fn set_variables(
+    state: &State,
+    request: &pb::UpdateVariablesRequest,
+    now: Moment,
+) -> Result<pb::Follower, FollowError> {
+    let (name, mut follower) = (&request.name, named(state, &request.name)?);
+    if !(follower.name.eq_ignore_ascii_case(name) || (request.set.is_empty() && request.unset.is_empty())) {
+        let follower = quoted_name(&follower.name);
+        return Err(FollowError::Variables(format!("all previews have the same ones; write {follower} for {name}")));
+    }
+    let secrets = follower.secrets.get_or_insert_default();
+    variables::edit(secrets, request)?;
+    if secrets.encoded_len() > SETTINGS_BYTES_MAX {
+        let limit = SETTINGS_BYTES_MAX >> 10;
+        return Err(FollowError::Variables(format!("they would have more than {limit} KiB; use a secret for a file")));
+    }
+    deploy_again(state, &mut follower, name, NewSettings::Variables, now);
     Ok(ask(state, follower, name))
 }
 
@@ -296,20 +324,29 @@ fn keep_protection(state: &State, stored: &pb::Follower, spec: &mut pb::FollowSp
     spec.basic_auth = spec.basic_auth.take().or_else(|| stored.spec().basic_auth.clone());
     spec.forward_auth = spec.forward_auth.take().or_else(|| stored.spec().forward_auth.clone());
     spec.wildcard = spec.wildcard.take().or_else(|| stored.spec().wildcard.clone());
+    spec.http = spec.http.take().or_else(|| stored.spec().http.clone());
     login::check(state, spec, &stored.name).map_err(FollowError::Refused)
 }
 
-/// Returns the follower of a stack or a preview, with a request for a look.
-pub(super) fn look_now(state: &State, wanted: &pb::FollowerRef, now: Moment) -> Result<pb::Follower, FollowError> {
-    let name = &wanted.name;
+/// Returns the follower of a stack or a preview, unless it belongs to a trial restore.
+pub(super) fn named(state: &State, name: &str) -> Result<pb::Follower, FollowError> {
     let found =
         state.follower(name).or_else(|| state.followers().find(|it| it.live_stacks().any(|it| it.stack == *name)));
     let found = found.or_else(|| state.followers().find(|it| it.stacks.iter().any(|it| it.stack == *name)));
-    let mut follower = pb::Follower::clone(found.ok_or_else(|| FollowError::Missing(name.clone()))?);
+    let follower = pb::Follower::clone(found.ok_or_else(|| FollowError::Missing(name.to_owned()))?);
     if follower.is_paused {
         return Err(FollowError::Refused(format!(
             "{name} is paused in a trial restore; to continue here, give its address and its settings again"
         )));
+    }
+    Ok(follower)
+}
+
+/// Returns the follower of a stack or a preview, with a request for a look.
+pub(super) fn look_now(state: &State, wanted: &pb::FollowerRef, now: Moment) -> Result<pb::Follower, FollowError> {
+    let (name, mut follower) = (&wanted.name, named(state, &wanted.name)?);
+    if wanted.redeploys {
+        pause::resume(state, &mut follower, name, now)?;
     }
     let means_all = follower.name.eq_ignore_ascii_case(name);
     for entry in follower.stacks.iter_mut().filter(|entry| means_all || entry.stack == *name) {
@@ -319,11 +356,8 @@ pub(super) fn look_now(state: &State, wanted: &pb::FollowerRef, now: Moment) -> 
                 queue(state, entry);
             }
             FollowState::Dormant | FollowState::Removing => {}
-            FollowState::Deploying if wanted.redeploys => release::forget(entry),
-            _ if wanted.redeploys => {
-                release::forget(entry);
-                queue(state, entry);
-            }
+            FollowState::Deploying if entry.head.is_none() => {}
+            _ if wanted.redeploys => queue_head(state, entry),
             _ => {}
         }
     }

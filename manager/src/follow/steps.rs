@@ -11,9 +11,11 @@ use skep_proto::pb::{self, FollowState, FollowedStack, FollowerOrder, FollowerTa
 
 use super::facts::{
     free_places, has_place, has_room, is_replaced, is_unused, may_deploy, name_owner, newest_revision, own_revision,
-    owns,
+    owns, released_at, revisions, running_commit,
 };
+use super::pause::{enforce, is_held, pause_of, queue_head};
 use super::settings::stack_for;
+use super::variables::changed_after;
 use crate::store::State;
 
 /// A preview goes after this time without a commit.
@@ -38,9 +40,13 @@ pub(super) fn take(state: &State, follower: &mut pb::Follower, step: &Step, now:
     match step {
         Step::Listed(listing) => Some(listed(state, follower, listing, now)),
         Step::Printed(_) => None,
-        Step::Fetched(commit) => fetched(state, follower, commit, now),
+        Step::Fetched(commit) => {
+            enforce(state, follower);
+            fetched(state, follower, commit, now)
+        }
         Step::Ended(result) => {
             ended(state, follower.stacks.iter_mut().find(|entry| entry.branch == result.branch)?, result, now);
+            enforce(state, follower);
             None
         }
     }
@@ -50,6 +56,10 @@ pub(super) fn take(state: &State, follower: &mut pb::Follower, step: &Step, now:
 pub(super) fn restart(entry: &mut FollowedStack, state: FollowState) {
     (entry.tries, entry.retry_at, entry.exit_code, entry.log) = (0, 0, 0, String::new());
     entry.set_state(state);
+    entry.cancelled_by.clear();
+    if matches!(state, FollowState::Dormant | FollowState::Removing) {
+        entry.head = None;
+    }
     if state == FollowState::Dormant {
         (entry.preview_id, entry.release, entry.stale_paths, entry.is_announced) = Default::default();
     }
@@ -66,6 +76,19 @@ fn note_commit(state: &State, entry: &mut FollowedStack, commit: &str, now: Mome
         (entry.commit, entry.changed_at) = (commit.to_owned(), now.0);
         (entry.author, entry.subject) = (String::new(), String::new());
         queue(state, entry);
+    }
+}
+
+/// Notes the head of a branch. Only a new one interrupts the release of the commit that runs.
+fn note_head(state: &State, entry: &mut FollowedStack, commit: &str, is_paused: bool, now: Moment) {
+    let is_busy = matches!(entry.state(), FollowState::Waiting | FollowState::Deploying);
+    let Some(head) = &mut entry.head else { return note_commit(state, entry, commit, now) };
+    let is_new = head.commit != commit;
+    if is_new {
+        (*head, entry.changed_at) = (pb::HeldCommit { commit: commit.to_owned(), is_due: true }, now.0);
+    }
+    if head.is_due && !is_paused && (is_new || !is_busy) {
+        queue_head(state, entry);
     }
 }
 
@@ -86,10 +109,12 @@ fn is_expired(entry: &FollowedStack, now: Moment) -> bool {
 fn listed(state: &State, follower: &mut pb::Follower, listing: &pb::BranchListing, now: Moment) -> FollowerOrder {
     (follower.looked_at, follower.error) = (now.0, listing.error.clone());
     let work = |follower: &pb::Follower, branch: &String| {
-        let entry = follower.stacks.iter().find(|it| it.branch == *branch && it.state() != FollowState::Dormant)?;
-        Some((entry.commit.clone(), entry.state))
+        let entry = follower.stacks.iter().find(|it| it.branch == *branch)?;
+        let has_step = matches!(entry.state(), FollowState::Waiting | FollowState::Deploying | FollowState::Removing);
+        has_step.then(|| (entry.commit.clone(), entry.state))
     };
     let before = Vec::from_iter(listing.busy.iter().map(|branch| work(follower, branch)));
+    enforce(state, follower);
     if listing.error.is_empty() {
         note_heads(state, follower, listing, now);
         if follower.makes_previews() {
@@ -113,15 +138,15 @@ fn listed(state: &State, follower: &mut pb::Follower, listing: &pb::BranchListin
     }
     let mut orders = orders.into_iter();
     let first = orders.next().unwrap_or_default();
-    FollowerOrder { further: orders.filter(|_| listing.is_concurrent).collect(), outdated, ..first }
+    FollowerOrder { further: orders.collect(), outdated, ..first }
 }
 
 fn note_heads(state: &State, follower: &mut pb::Follower, listing: &pb::BranchListing, now: Moment) {
     for (branch, head) in &listing.heads {
-        if let Some(entry) = follower.stacks.iter_mut().find(|entry| entry.branch == *branch) {
-            let awaits_verdict = entry.state() == FollowState::Deploying && !listing.is_concurrent;
-            if !awaits_verdict && entry.state() != FollowState::Removing {
-                note_commit(state, entry, head, now);
+        if let Some(place) = follower.stacks.iter().position(|entry| entry.branch == *branch) {
+            let is_paused = pause_of(state, follower, &follower.stacks[place]).is_some();
+            if follower.stacks[place].state() != FollowState::Removing {
+                note_head(state, &mut follower.stacks[place], head, is_paused, now);
             }
         } else if let Some(stack) = stack_for(follower, branch) {
             let mut entry = FollowedStack { stack, branch: branch.clone(), ..Default::default() };
@@ -136,6 +161,8 @@ fn note_heads(state: &State, follower: &mut pb::Follower, listing: &pb::BranchLi
 
 fn retire_previews(state: &State, follower: &mut pb::Follower, heads: &BTreeMap<String, String>, now: Moment) {
     for entry in &mut follower.stacks {
+        let is_paused = [&follower.name, &entry.stack].iter().any(|name| follower.pauses.contains_key(*name));
+        let is_old = !is_paused && is_expired(entry, now);
         if !owns(state, entry) {
             entry.preview_id.clear();
         }
@@ -144,7 +171,7 @@ fn retire_previews(state: &State, follower: &mut pb::Follower, heads: &BTreeMap<
             entry.commit.clear();
         }
         let end = if entry.preview_id.is_empty() { FollowState::Dormant } else { FollowState::Removing };
-        if (is_gone || is_expired(entry, now) || entry.state() == FollowState::Removing) && entry.state() != end {
+        if (is_gone || is_old || entry.state() == FollowState::Removing) && entry.state() != end {
             restart(entry, end);
         }
     }
@@ -182,6 +209,7 @@ fn next_orders(state: &State, follower: &pb::Follower, busy: &[String], now: Mom
         let task = match entry.state() {
             FollowState::Deploying => FollowerTask::Await,
             FollowState::Removing if entry.retry_at <= now.0 => FollowerTask::Remove,
+            FollowState::Waiting if is_held(state, follower, entry) => continue,
             FollowState::Waiting if free_builds > 0 && (!needs_place || free_places > 0) => {
                 free_builds -= 1;
                 free_places -= usize::from(needs_place);
@@ -190,7 +218,8 @@ fn next_orders(state: &State, follower: &pb::Follower, busy: &[String], now: Mom
             _ => continue,
         };
         let revision = own_revision(state, entry).map_or(0, |own| own.number);
-        orders.push(FollowerOrder { revision, ..order(task, entry) });
+        let commit = if entry.head.is_some() { entry.commit.clone() } else { String::new() };
+        orders.push(FollowerOrder { revision, commit, ..order(task, entry) });
     }
     orders.sort_by_key(|order| order.task);
     orders
@@ -202,16 +231,23 @@ fn fetched(
     commit: &pb::FetchedCommit,
     now: Moment,
 ) -> Option<FollowerOrder> {
-    let place =
-        follower.stacks.iter().position(|it| it.branch == commit.branch && it.state() == FollowState::Waiting)?;
+    let is_wanted = |it: &FollowedStack| {
+        let is_other = it.head.is_some() && !commit.commit.starts_with(&it.commit);
+        it.branch == commit.branch && it.state() == FollowState::Waiting && !is_other && !is_held(state, follower, it)
+    };
+    let place = follower.stacks.iter().position(is_wanted)?;
+    let changed_variables = only_changes(state, follower, &follower.stacks[place], &commit.commit);
     let (is_preview, has_room) = (follower.makes_previews(), has_room(follower, &follower.stacks[place]));
     let entry = &mut follower.stacks[place];
+    if entry.head.is_some() {
+        entry.commit.clone_from(&commit.commit);
+    }
     note_commit(state, entry, &commit.commit, now);
     (entry.author, entry.subject) = (commit.author.clone(), commit.subject.clone());
     if entry.changed_at == 0 {
         entry.changed_at = commit.committed_at.min(now.0).max(1);
     }
-    if !has_room || (is_preview && is_expired(entry, now)) {
+    if !has_room || (is_preview && entry.head.is_none() && is_expired(entry, now)) {
         return None;
     }
     entry.tries += 1;
@@ -235,7 +271,16 @@ fn fetched(
     }
     entry.base_revision = newest_revision(state, &name);
     entry.set_state(FollowState::Deploying);
-    Some(order(FollowerTask::Deploy, entry))
+    Some(FollowerOrder { changed_variables, ..order(FollowerTask::Deploy, entry) })
+}
+
+/// Returns the changed variables, if nothing else makes the release of a commit differ from the one that runs.
+fn only_changes(state: &State, follower: &pb::Follower, entry: &FollowedStack, commit: &str) -> Vec<String> {
+    let since = released_at(state, &entry.stack);
+    let is_same = revisions(state, &entry.stack).last().is_some_and(|newest| newest.state() == StackState::Completed)
+        && running_commit(state, entry).is_some_and(|running| commit.starts_with(running))
+        && follower.configured_at < since;
+    if is_same { changed_after(follower, since) } else { Vec::new() }
 }
 
 fn ended(state: &State, entry: &mut FollowedStack, result: &pb::FollowerResult, now: Moment) {

@@ -1,7 +1,9 @@
 //! Plays the daemon of a follower against the real rules of stacks.
 
 mod options;
+mod pauses;
 mod previews;
+mod variables;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,6 +44,8 @@ struct Site {
     world: World,
     name: String,
     heads: BTreeMap<String, String>,
+    /// All commits that were pushed.
+    known: Vec<String>,
     /// The age of all commits.
     age: Duration,
 }
@@ -51,7 +55,8 @@ impl Site {
         let mut world = World::new(1);
         world.create_cluster(5);
         world.wait(PREVIEW_LIFE * 2);
-        let mut site = Self { world, name: name.to_owned(), heads: BTreeMap::new(), age: Duration::ZERO };
+        let mut site =
+            Self { world, name: name.to_owned(), heads: BTreeMap::new(), known: Vec::new(), age: Duration::ZERO };
         site.follow(&request(name, branch));
         site
     }
@@ -71,6 +76,7 @@ impl Site {
 
     fn push(&mut self, branch: &str, commit: &str) {
         self.heads.insert(branch.to_owned(), commit.to_owned());
+        self.known.push(commit.to_owned());
     }
 
     fn report(&mut self, step: &Step) -> pb::FollowerOrder {
@@ -88,7 +94,9 @@ impl Site {
             if order.task() != FollowerTask::Fetch {
                 return order;
             }
-            let (commit, committed_at) = (self.heads[&order.branch].clone(), (self.world.now - self.age).0);
+            let commit = self.known.iter().find(|it| !order.commit.is_empty() && it.starts_with(&order.commit));
+            let (commit, committed_at) =
+                (commit.unwrap_or(&self.heads[&order.branch]).clone(), (self.world.now - self.age).0);
             let fetched = pb::FetchedCommit {
                 branch: order.branch,
                 commit,
@@ -147,18 +155,11 @@ impl Site {
     /// Looks while steps run for these branches. Returns the outdated steps, and the new orders.
     fn look_beside(&mut self, busy: &[&str]) -> String {
         let busy = busy.iter().map(ToString::to_string).collect();
-        let listing = pb::BranchListing { heads: self.heads.clone(), is_concurrent: true, busy, ..Default::default() };
+        let listing = pb::BranchListing { heads: self.heads.clone(), busy, ..Default::default() };
         let first = self.report(&Step::Listed(listing));
         let orders = [&first].into_iter().chain(&first.further).filter(|it| it.task() != FollowerTask::None);
         let outdated = first.outdated.iter().map(|branch| format!("End {branch}"));
         Vec::from_iter(outdated.chain(orders.map(|it| format!("{:?} {}", it.task(), it.branch)))).join(", ")
-    }
-
-    /// Deploys the head with this image.
-    fn release(&mut self, image: &str) {
-        let order = self.next();
-        self.deploy(FOLLOWER, &order.stack, image);
-        self.end(order, 0);
     }
 
     fn roll_back(&mut self) {
@@ -175,7 +176,7 @@ impl Site {
     }
 
     fn states(&self) -> Vec<FollowState> {
-        let follower = shown(&self.world.state, self.world.state.follower(&self.name).unwrap());
+        let follower = shown(&self.world.state, self.world.state.follower(&self.name).unwrap(), self.world.now);
         follower.stacks.iter().map(pb::FollowedStack::state).collect()
     }
 }
@@ -306,7 +307,7 @@ fn follower_cannot_allow_new_data_and_its_previews_have_no_backups() {
     assert_eq!(labels(&mut request), expected.map(|(key, value)| (key.to_owned(), value.to_owned())).into());
     assert_eq!(
         pb::DeployStackRequest { spec: None, ..request },
-        pb::DeployStackRequest { commit: "a".into(), ..Default::default() }
+        pb::DeployStackRequest { commit: "a".into(), prune_services: vec!["shop-x_web".into()], ..Default::default() }
     );
 }
 
@@ -397,40 +398,7 @@ fn commit_waits_only_for_progress_a_running_job_or_a_rollback() {
         let mut site = deployed();
         site.world.wait(release::PATIENCE);
         happen(&mut site);
-        assert_eq!(release::must_wait(&site.world.state, "shop", site.world.now), expected, "{what}");
-    }
-}
-
-#[test]
-fn rollback_by_hand_stays_until_a_commit_changes_the_stack() {
-    fn change_settings(site: &mut Site) {
-        let secrets = Some(pb::FollowerSecrets { env_files: vec![b"A=1".to_vec()], ..Default::default() });
-        site.follow(&pb::FollowStackRequest { secrets, ..request("shop", "main") });
-    }
-    let cases: [(&str, Event, &str, &str); 5] = [
-        ("new settings", change_settings, "bad-with-settings", "a"),
-        ("a commit with the same result", |site| site.push("main", "c"), "bad", "a"),
-        (
-            "such a commit after new settings",
-            |site| {
-                change_settings(site);
-                site.release("bad-with-settings");
-                site.push("main", "c");
-            },
-            "bad-with-settings",
-            "a",
-        ),
-        ("a correction", |site| site.push("main", "c"), "good", "good"),
-        ("a request", |site| site.store(site.look_now("shop", true)), "bad", "bad"),
-    ];
-    for (what, happen, result, expected) in cases {
-        let mut site = deployed();
-        site.push("main", "b");
-        site.release("bad");
-        site.roll_back();
-        happen(&mut site);
-        site.release(result);
-        assert_eq!(site.image(), expected, "{what}");
+        assert_eq!(release::wait_of(&site.world.state, "shop", site.world.now).is_some(), expected, "{what}");
     }
 }
 
@@ -440,7 +408,7 @@ fn path_is_stale_while_it_differs_from_the_files_that_were_sent() {
     for (hash, is_stale) in [("1", false), ("2", true), ("2", true), ("1", false)] {
         let request =
             pb::DeployStackRequest { unsent_files: [("./html".into(), hash.into())].into(), ..Default::default() };
-        release::admit(&site.world.state, &mut entry, &request);
+        release::admit(&site.world.state, &mut entry, &request, site.world.now);
         assert_eq!(entry.stale_paths == ["./html"], is_stale);
     }
 }

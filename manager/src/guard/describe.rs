@@ -167,6 +167,15 @@ fn follower_part(state: &State, follower: &skep_proto::pb::Follower) -> Option<A
     let detail = match state.follower(&follower.name) {
         _ if follower.is_removed => "removed".to_owned(),
         Some(old) if old.asked == follower.asked => return None,
+        Some(old) if old.pauses.len() < follower.pauses.len() => "paused".to_owned(),
+        Some(old) if old.pauses.len() > follower.pauses.len() => "resumed".to_owned(),
+        Some(old) if old.stacks.iter().zip(&follower.stacks).any(|(old, new)| old.cancelled_by < new.cancelled_by) => {
+            "cancelled".to_owned()
+        }
+        Some(old) if old.spec == follower.spec && old.variable_changes != follower.variable_changes => {
+            let new = follower.variable_changes.iter().filter(|(name, it)| old.variable_changes.get(*name) != Some(it));
+            format!("variables {}", Vec::from_iter(new.map(|(name, _)| name.as_str())).join(", "))
+        }
         Some(old) if (&old.spec, &old.secrets) == (&follower.spec, &follower.secrets) => "look now".to_owned(),
         _ => {
             let flags = Vec::from_iter(follower.spec().allowed.iter().map(|it| format!(" --allow {it}")));

@@ -113,7 +113,8 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "ClusterImages/GetBlobCopy" => Deploy, _, _;
         "Control/UpdateNode" | "Control/RemoveNode" | "Control/UpdateCluster" => Admin, _, _;
         "Followers/ListFollowers" => View, _, followers;
-        "Followers/LookNow" => Deploy, stack_ref, _;
+        "Followers/LookNow" | "Followers/UpdateVariables" => Deploy, stack_ref, _;
+        "Followers/ControlFollower" => Restore, stack_ref, _;
         "Followers/GetFollowerLog" => View, stack_ref, _;
         "Followers/FollowStack" | "Followers/UpdateFollower" | "Followers/UnfollowStack" => Admin, _, _;
         "Control/SetNotifyUrl" => Admin, _, _;

@@ -218,7 +218,9 @@ pub fn problem_entry(state: &State, problem: &pb::SwarmProblem) -> DiaryEntry {
     };
     let mut entry = service.map(|service| about(service, DiaryKind::Problem)).unwrap_or_default();
     match kind {
-        "deploy" | "commit" | "stale" | "follow" | "unprotected" => name.clone_into(&mut entry.stack),
+        "deploy" | "commit" | "stale" | "follow" | "paused" | "release" | "unprotected" => {
+            name.clone_into(&mut entry.stack)
+        }
         "snapshot" | "check" | "expiry" | "prune" | "pause" | "inside" | "copy" => {
             entry.stack = state.volume_backup(name).map(|volume| volume.stack.clone()).unwrap_or_default();
         }

@@ -99,7 +99,7 @@ impl State {
         if !spec.ports.is_empty() {
             return Some(SleepObstacle::Port(name()));
         }
-        if spec.job.schedule.is_some() {
+        if spec.job.schedule.is_some() && self.preview(stack).is_none() {
             return Some(SleepObstacle::Schedule(name()));
         }
         let mut mounts = spec.task.container.mounts.iter().filter(|it| !it.read_only && !spec.mode.is_job());

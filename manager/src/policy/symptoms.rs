@@ -58,6 +58,13 @@ impl State {
         found
     }
 
+    /// Returns whether the tasks of a service keep crashing, and have begun that at the latest soon after its last change.
+    pub(crate) fn crashes_since_change(&self, service: &Service, now: Moment) -> bool {
+        let changed_at = service.history.changed_at.unwrap_or(service.meta.created_at);
+        !service.spec.mode.is_job()
+            && self.crashes(service, now).is_some_and(|(_, began)| began < changed_at + SUSPECT_TIME_MAX)
+    }
+
     /// Returns the number of recent crashes of the current tasks, and the time at which the crashes began.
     fn crashes(&self, service: &Service, now: Moment) -> Option<(u64, Moment)> {
         let times = |only_current: bool| {

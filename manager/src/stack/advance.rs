@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use prost::Message;
 use skep_proto::model::stack::{StackContent, stack_of};
-use skep_proto::model::{FailureAction, Moment, Object, ObjectKind, Seed, Service, ServiceId, ServiceSpec};
+use skep_proto::model::{FailureAction, Moment, Object, ObjectKind, RunState, Seed, Service, ServiceId, ServiceSpec};
 use skep_proto::pb::{self, StackState};
 
+use super::crashes::late_crash;
 use super::deferred::due_changes;
 use super::draft::{StackDraft, belongs_to, change_of, outcome, services_of};
 use super::objects::{KINDS, NAME_LABEL};
@@ -68,7 +69,8 @@ pub(super) fn advance_through(
     let watched: Vec<(&Service, pb::ServiceProgress)> =
         watched.map(|service| (&**service, stored_progress(state, service))).collect();
     let failed = watched.iter().find_map(|(service, progress)| {
-        let why = failure(progress, expects_rollback(stack, service))?;
+        let why =
+            failure(progress, expects_rollback(stack, service)).or_else(|| late_crash(state, stack, service, now))?;
         Some((service, format!("service {} has failed: {why}", service.spec.name)))
     });
     let is_deploying = stack.state() == Some(StackState::Deploying);
@@ -206,6 +208,20 @@ fn handle_failure(
         Some(problem) => StackAdvance::of(fail(object, stack, without_rollback(&message, &problem.message))),
         None => StackAdvance { cleanup: Vec::new(), changes: rollback.changes, failure: Some(message) },
     }
+}
+
+/// Returns the changes that fail the running deploy of a stack. If it runs jobs, they fail, and the loop rolls it back.
+pub(crate) fn cancel(state: &State, name: &str, message: String, now: Moment, seed: Seed) -> Vec<Change> {
+    let Some(stack) = state.stack(name) else { return Vec::new() };
+    let end_run = |job: &Service| {
+        let mut status = Box::new(job.job_status.clone()?);
+        let run = status.runs.last_mut().filter(|run| run.is_active() && stored_progress(state, job).running > 0)?;
+        (run.state, run.ended_at, run.message) = (RunState::Failed, Some(now), message.clone());
+        Some(Change::SetJobStatus { service: job.id, if_version: job.meta.version, status })
+    };
+    let watched = services_of(state, name).filter(|it| stack.1.rollout.watched.contains(&it.id.to_bytes()));
+    let ends = Vec::from_iter(watched.filter(|it| it.spec.job.schedule.is_none()).filter_map(end_run));
+    if ends.is_empty() { handle_failure(StackDraft::new(state, name, seed), stack, message, now).changes } else { ends }
 }
 
 /// Returns the change that marks a deploy as failed. Call this when the store has refused the

@@ -84,7 +84,9 @@ pub fn deploy(
         }
         draft.announce_repetition(service.name());
     }
-    draft.handle_other_services(request.prune);
+    draft.handle_other_services(|name| request.prune || request.prune_services.iter().any(|it| it == name));
+    draft.announce_undone_changes();
+    draft.announce_traefik_labels();
     draft.check_routes();
     draft.check_sleep();
     draft.check_data(&specs, request);

@@ -234,14 +234,15 @@ impl<'a> StackDraft<'a> {
         service
     }
 
-    /// Handles the existing services that are missing from the requested stack. Removes them if
-    /// `removes` is set, and otherwise keeps them.
-    pub(super) fn handle_other_services(&mut self, removes: bool) {
+    /// Handles the existing services that are missing from the requested stack. Removes those whose name
+    /// `is_pruned` accepts, and keeps the others.
+    pub(super) fn handle_other_services(&mut self, is_pruned: impl Fn(&str) -> bool) {
         for (key, service) in self.live.clone() {
             let name = service.spec.name.as_str();
             if self.wanted.contains_key(&key) || self.plan.problems.iter().any(|problem| problem.subject == name) {
                 continue;
             }
+            let removes = is_pruned(name);
             self.step("service", name, if removes { StackAction::Remove } else { StackAction::Orphan });
             if removes {
                 self.state.service_removal(service).into_iter().for_each(|change| self.add(Stage::Removals, change));
@@ -388,7 +389,11 @@ impl<'a> StackDraft<'a> {
             ..with_specs(revision, self.wanted.values().map(|(_, spec)| spec))
         };
         own.objects.extend(self.route_secrets().into_iter().map(|id| id.to_bytes()));
-        let mut added: Vec<pb::StackRevision> = self.found(Moment(own.created_at)).into_iter().chain([own]).collect();
+        let now = Moment(own.created_at);
+        let crashed = history.and_then(|stack| self.crash_outcome(stack.revisions.last()?, now));
+        let found =
+            self.found(now).map(|it| pb::StackRevision { outcome: self.crash_outcome(&it, now).or(it.outcome), ..it });
+        let mut added: Vec<pb::StackRevision> = found.into_iter().chain([own]).collect();
         for revision in &mut added {
             self.plan.revision += 1;
             revision.number = self.plan.revision;
@@ -396,7 +401,7 @@ impl<'a> StackDraft<'a> {
         let change = pb::StackChange {
             name: self.name.to_owned(),
             forgets_history: history.is_none(),
-            outcome: ended.or_else(|| outcome(StackState::Replaced, "").filter(|_| is_unfinished)),
+            outcome: ended.or(crashed).or_else(|| outcome(StackState::Replaced, "").filter(|_| is_unfinished)),
             added,
             rollout: Some(self.rollout.clone()),
             ..Default::default()
@@ -428,6 +433,8 @@ impl<'a> StackDraft<'a> {
             let more = parts.split_off(SUMMARY_STEPS_MAX).len();
             parts.push(format!("and {more} more"));
         }
+        parts
+            .extend(self.plan.undone.iter().take(SUMMARY_STEPS_MAX).map(|it| format!("undid a change by hand ({it})")));
         if self.plan.changes { parts.join(", ") } else { "no changes".to_owned() }
     }
 }

@@ -28,9 +28,11 @@
 //! [`steps`] has the rules of migrations, [`new_data`] repeats them on other data, [`race`] finds competing changes, [`volumes`] keeps
 //! slots with their volumes, [`revision`] stores the specs, [`stall`] ends waits without
 //! progress, and [`advance`] decides the loop's next step. [`restored_data`] repeats migrations after a restore.
-//! [`sleep`] stops idle stacks.
+//! [`sleep`] stops idle stacks. [`crashes`] finds crash loops that begin late, and [`by_hand`] the changes that a deploy undoes.
 
 pub mod advance;
+mod by_hand;
+mod crashes;
 pub(crate) mod database_image;
 mod deferred;
 pub mod deploy;
@@ -56,3 +58,4 @@ mod tests;
 mod volumes;
 
 pub use draft::StackTransaction;
+pub(crate) use revision::has_tasks_of;

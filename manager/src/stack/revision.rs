@@ -55,6 +55,14 @@ impl StackDraft<'_> {
     }
 }
 
+/// Returns whether a revision describes the tasks that a service has now.
+pub(crate) fn has_tasks_of(revision: &pb::StackRevision, service: &Service) -> bool {
+    let specs = pb::StackSnapshot::decode(revision.snapshot.clone()).unwrap_or_default().services;
+    let own = specs.into_iter().find(|spec| spec.name == service.spec.name.as_str());
+    let own = own.and_then(|spec| ServiceSpec::try_from(spec).ok());
+    own.is_some_and(|spec| without_counters(&spec.task) == without_counters(&service.spec.task))
+}
+
 /// Adds these specs to the revision, together with the ids of the objects that the specs use.
 pub(super) fn with_specs<'s>(
     revision: pb::StackRevision,

@@ -133,7 +133,7 @@ pub(super) fn restore(
             ended.message += &format!("; the rollback keeps the new services that write data: {}", kept.join(", "));
         }
     }
-    draft.handle_other_services(true);
+    draft.handle_other_services(|_| true);
     draft.announce_rollback_outages();
     let origin = if ended.is_some() { SpecOrigin::AutomaticRollback } else { SpecOrigin::Rollback };
     let declared = draft.wanted.keys().cloned().collect();
@@ -142,8 +142,9 @@ pub(super) fn restore(
         ended.message.extend(notices.iter().flat_map(|notice| ["; ", notice.as_str()]));
     }
     let (origin, dependencies) = (pb::StackOrigin::Rollback.into(), target.dependencies.clone());
+    let (restores, commit) = (target.number, target.commit.clone());
     let revision =
-        pb::StackRevision { created_at: now.0, origin, restores: target.number, dependencies, ..Default::default() };
+        pb::StackRevision { created_at: now.0, origin, restores, commit, dependencies, ..Default::default() };
     let is_automatic = ended.is_some();
     let mut transaction = draft.finish(revision, ended);
     mark_as_rollback(state, &mut transaction.changes, is_automatic);

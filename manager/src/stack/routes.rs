@@ -2,14 +2,40 @@
 
 use std::collections::BTreeSet;
 
-use skep_proto::model::{ObjectId, ObjectKind, Service};
+use skep_proto::model::{ObjectId, ObjectKind, Service, ServiceSpec};
 use skep_proto::pb::{self, StackAction};
 
 use super::draft::StackDraft;
 use crate::requests::routes::lost_rules;
 use crate::store::{Change, check_route_overlap};
 
+/// Returns the route that the labels of a service ask of Traefik.
+fn traefik_route(spec: &ServiceSpec) -> Option<String> {
+    let labels =
+        || spec.labels.iter().chain(&spec.task.container.labels).filter(|it| it.0.starts_with("traefik.http."));
+    let host = labels().find_map(|(_, rule)| rule.split_once("Host(")?.1.split(['`', '"']).nth(1))?;
+    let port = labels().find(|(key, _)| key.ends_with(".server.port")).map(|(_, port)| format!(":{port}"));
+    Some(format!("{host}{}", port.unwrap_or_default()))
+}
+
 impl StackDraft<'_> {
+    /// Tells of each service that only Traefik could reach, if the swarm has none.
+    pub(super) fn announce_traefik_labels(&mut self) {
+        let wanted = || self.wanted.values().map(|(_, spec)| spec);
+        let unrouted = wanted().filter(|spec| spec.routes.is_empty());
+        let asking = Vec::from_iter(unrouted.filter_map(|spec| Some((spec.name.to_string(), traefik_route(spec)?))));
+        let is_traefik = |spec: &ServiceSpec| {
+            spec.task.container.image.contains("traefik") && !spec.task.container.image.contains("whoami")
+        };
+        if asking.is_empty() || wanted().chain(self.state.services().map(|it| &it.spec)).any(is_traefik) {
+            return;
+        }
+        for (name, route) in asking {
+            let why = format!("service {name} has labels for Traefik, but no service runs Traefik");
+            self.notice_once(&name, &format!("{why}; for a route, write `x-skep: {{http: {route:?}}}`"), true);
+        }
+    }
+
     /// Refuses a route that two services would have after the deploy. The store permits this, because
     /// it happens while a route moves.
     pub(super) fn check_routes(&mut self) {

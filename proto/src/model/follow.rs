@@ -1,8 +1,12 @@
 //! Stacks that follow a branch: the rules and the words that managers and clients share.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::LazyLock;
 
+use skep_common::duration::human_duration;
+
+use super::Moment;
 use crate::pb::{self, FollowState};
 
 /// The names of the followers' tokens begin with this text. A user cannot choose such a name.
@@ -17,8 +21,14 @@ pub const COMMIT_VARIABLE: &str = "SKEP_COMMIT";
 /// Returns the start of the command that changes a setting of a follower.
 #[must_use]
 pub fn follow_command(follower: &str) -> String {
+    format!("skep stack follow {}", quoted_name(follower))
+}
+
+/// Returns the name of a follower as a word for a shell.
+#[must_use]
+pub fn quoted_name(follower: &str) -> String {
     let quote = if follower.contains('*') { "'" } else { "" };
-    format!("skep stack follow {quote}{follower}{quote}")
+    format!("{quote}{follower}{quote}")
 }
 
 /// The path and the server of an address for git.
@@ -98,6 +108,16 @@ impl pb::Follower {
         !self.makes_previews() && self.spec().branch.contains('*')
     }
 
+    /// Returns the names of the stored variables in a reply, each with its env files.
+    #[must_use]
+    pub fn variables(&self) -> BTreeMap<&str, Vec<&str>> {
+        let mut all = BTreeMap::<&str, Vec<&str>>::new();
+        for file in self.holdings.iter().flat_map(|it| &it.env_files) {
+            file.variables.iter().for_each(|name| all.entry(name).or_default().push(&file.name));
+        }
+        all
+    }
+
     /// Returns the stacks that exist, or that should exist.
     pub fn live_stacks(&self) -> impl Iterator<Item = &pb::FollowedStack> {
         self.stacks.iter().filter(|entry| entry.state() != FollowState::Dormant)
@@ -111,10 +131,37 @@ impl pb::FollowedStack {
         self.commit.get(..COMMIT_LEN).unwrap_or(&self.commit)
     }
 
-    /// Returns the state in words.
+    /// Returns whether the commit is being deployed, or gets a try without a request.
     #[must_use]
-    pub fn state_text(&self) -> &'static str {
+    pub fn is_open(&self) -> bool {
         match self.state() {
+            FollowState::Waiting | FollowState::Deploying => true,
+            FollowState::Failed => self.retry_at != 0,
+            _ => false,
+        }
+    }
+
+    /// Returns the commit that waits for the end of a pause, as the history would have it.
+    #[must_use]
+    pub fn waiting_commit(&self) -> Option<&str> {
+        let head = self.head.as_ref().filter(|head| head.is_due && self.pause.is_some())?;
+        Some(head.commit.get(..COMMIT_LEN).unwrap_or(&head.commit))
+    }
+
+    /// Returns the state in words, with a pause.
+    #[must_use]
+    pub fn state_text(&self) -> String {
+        let own = match self.state() {
+            _ if self.pause.is_none() => return self.own_state_text().to_owned(),
+            FollowState::Deployed | FollowState::Replaced => "paused".to_owned(),
+            _ => format!("paused, {}", self.own_state_text()),
+        };
+        own + &self.waiting_commit().map(|commit| format!("; {commit} waits")).unwrap_or_default()
+    }
+
+    fn own_state_text(&self) -> &'static str {
+        match self.state() {
+            FollowState::Replaced if !self.cancelled_by.is_empty() => "cancelled",
             FollowState::Waiting => "waiting",
             FollowState::Deploying => "deploying",
             FollowState::Deployed if !self.stale_paths.is_empty() => "deployed with old files",
@@ -144,5 +191,52 @@ impl pb::FollowedStack {
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.exit_code != 0 && self.state() != FollowState::Replaced
+    }
+}
+
+impl pb::FollowerPause {
+    /// Returns who has begun the pause, and how.
+    #[must_use]
+    pub fn reason(&self) -> String {
+        let author = if self.author.is_empty() { "a user" } else { &self.author };
+        format!("{author} has {}", if self.is_rollback { "rolled the stack back" } else { "paused the follower" })
+    }
+
+    /// Returns the command that ends the pause.
+    #[must_use]
+    pub fn resume_command(&self) -> String {
+        format!("{} --resume", follow_command(&self.name))
+    }
+}
+
+impl pb::FollowerWait {
+    /// Returns what runs, with its age, and the way out.
+    #[must_use]
+    pub fn describe(&self, stack: &str, now: Moment) -> (String, String) {
+        let age = human_duration(now.since(Moment(self.since))).to_lowercase();
+        let cancel = format!("`skep stack follow {stack} --cancel` ends it");
+        match self.job.as_str() {
+            _ if self.is_rollback => {
+                (format!("a rollback has run for {age}"), format!("`skep stack ps {stack}` shows what it waits for"))
+            }
+            "" => (format!("the last release has run for {age}"), cancel),
+            job => (format!("the job {job} has run for {age}"), cancel),
+        }
+    }
+}
+
+impl pb::VariableNames {
+    /// Returns all names.
+    pub fn all(&self) -> impl Iterator<Item = &String> {
+        self.added.iter().chain(&self.changed).chain(&self.dropped)
+    }
+}
+
+impl fmt::Display for pb::VariableNames {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kinds = [("added", &self.added), ("changed", &self.changed), ("dropped", &self.dropped)];
+        let parts =
+            kinds.iter().filter(|it| !it.1.is_empty()).map(|(kind, names)| format!("{kind} {}", names.join(", ")));
+        f.write_str(&Vec::from_iter(parts).join("; "))
     }
 }

@@ -109,7 +109,7 @@ impl Init {
             }
         }
         if self.config.options().has_init
-            && let Err(e) = sys::reaper::fork_program()
+            && let Err(e) = sys::reaper::fork_program(&self.environment(&user_ids).unwrap_or_default())
         {
             return self.report(format!("start a process for the program: {e}"), None);
         }
@@ -344,16 +344,21 @@ impl Init {
         self.report(text, Some(code))
     }
 
+    /// Returns the variables of the program, unless one has a zero byte.
+    fn environment(&self, user_ids: &UserIds) -> Option<Vec<CString>> {
+        let mut env = self.config.env.clone();
+        if !env.iter().any(|e| e.starts_with("HOME=")) {
+            env.push(format!("HOME={}", user_ids.home));
+        }
+        c_strings(&env)
+    }
+
     /// Tries to execute the program at each of its possible paths. If an attempt succeeds, this
     /// function does not return. Otherwise, it returns the error text and the exit code.
     fn try_execute(&self, user_ids: &UserIds) -> (String, i32) {
         let program = self.config.command.first().map_or("", String::as_str);
         let path = self.config.env.iter().find_map(|e| e.strip_prefix("PATH=")).unwrap_or("");
-        let mut env = self.config.env.clone();
-        if !env.iter().any(|e| e.starts_with("HOME=")) {
-            env.push(format!("HOME={}", user_ids.home));
-        }
-        let (Some(args), Some(env)) = (c_strings(&self.config.command), c_strings(&env)) else {
+        let (Some(args), Some(env)) = (c_strings(&self.config.command), self.environment(user_ids)) else {
             return stages::exec_failure(program, libc::EINVAL, false);
         };
         let (candidates, mut worst) = (stages::candidates(program, path), libc::ENOENT);

@@ -34,6 +34,12 @@ const BACKLOG: i32 = 64;
 /// returns if it cannot execute the program.
 #[must_use]
 pub fn main(args: &[OsString]) -> ExitCode {
+    if let [program] = args
+        && let Some(program) = program.to_str().and_then(|text| text.parse().ok())
+        && std::process::id() == 1
+    {
+        sys::reaper::run(program);
+    }
     let ([], Ok(requests)) = (args, fork_server::open()) else { return ExitCode::from(2) };
     let Some((request, defaults)) = fork_server::serve(requests) else { return ExitCode::SUCCESS };
     let code = run_shim(request, defaults);

@@ -158,7 +158,7 @@ fn open_shared_memory(process: ProcessId) -> io::Result<OwnedFd> {
 
 /// Sets the resource limits and, if requested, the `no_new_privs` flag. With the `init` option,
 /// also clears the dumpable flag, so that the program cannot read the init process's memory. This
-/// is needed because the init process then keeps running next to the program.
+/// is needed because the init process then runs next to the program until its own `execve`.
 pub(super) fn set_limits(options: &ShimOptions) -> io::Result<()> {
     if options.has_init {
         set_dumpable_behavior(DumpableBehavior::NotDumpable)?;

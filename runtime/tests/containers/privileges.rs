@@ -250,16 +250,16 @@ fn init_process_reaps_orphaned_processes() {
             printed(&runtime, name, "ready").await;
             assert_eq!(crate::support::output(&runtime, name).await, "ready\n", "no ended process is left");
             let descriptors = || std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count();
-            wait_for("the init process to close its descriptors", || descriptors() == 0);
+            wait_for("the init process to close its descriptors", || descriptors() == 3);
             assert_eq!(runtime.stop(&id(name), TIMEOUT).await.unwrap().code, 9);
         }
-        // The program cannot read the memory of the init process, which contains paths of the
-        // machine.
-        let spec = ContainerSpec {
-            init: true,
-            ..shell("head -c 1 /proc/1/environ; readlink /proc/1/exe; readlink /proc/1/root")
-        };
-        assert_eq!(run(&runtime, "c", spec).await.1, "head: /proc/1/environ: Permission denied\n");
+        // Cron jobs write to the streams of the first process, and read its variables.
+        let script = "echo ok >/proc/1/fd/1; busybox tr '\\0' '\\n' </proc/1/environ | grep ^COLOR; \
+                      busybox chmod u+x /proc/1/exe 2>&1 | grep -o Read-only";
+        for (name, user) in [("c", None), ("d", Some("app".to_owned()))] {
+            let spec = ContainerSpec { init: true, user, env: vec!["COLOR=red".to_owned()], ..shell(script) };
+            assert_eq!(run(&runtime, name, spec).await.1, "ok\nCOLOR=red\nRead-only\n");
+        }
     });
 }
 

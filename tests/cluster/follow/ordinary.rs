@@ -66,6 +66,12 @@ fn commit_is_deployed_with_all_its_files_or_not_at_all() {
     skep(manager, &format!("stack follow shop {URL}#main {}", repository.secret())).ok();
     assert_eq!(starts(manager, "shop"), "1");
 
+    let modules = fs::read_to_string(repository.path(".gitmodules")).unwrap();
+    repository.write(".gitmodules", &modules.replace("git@10.99.0.1:cgi-bin/git/shop.git", "../hidden.git"));
+    repository.push("main");
+    assert_has(&skep(manager, "stack follow shop").refused(1), "with a token that can read both repositories");
+
+    repository.write(".gitmodules", &modules);
     repository.write(".gitattributes", "*.png filter=lfs\n");
     let pointer = format!("version https://git-lfs.github.com/spec/v1\noid sha256:{:064}\nsize 48211\n", 1);
     repository.write("logo.png", &pointer);

@@ -51,6 +51,7 @@ fn branch_cannot_release_its_preview_or_remove_its_login() {
     wait_for_value("the site", ["200", "401"], || ["ann:one", "ann:two"].map(status));
     skep(manager, "stack rollback --to 1 shop-one").ok();
     wait_for_value("the first release", ["200", "401"], || ["ann:one", "ann:two"].map(status));
+    skep(manager, "stack follow shop-one --resume").ok();
     for (keys, reason) in [
         ("ports: ['8080:80']", "would bypass the login"),
         ("secrets: [team]\nsecrets: {team: {external: true}}", "secret=team"),

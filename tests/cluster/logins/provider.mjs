@@ -20,10 +20,12 @@ const people = new Provider(origin, {
 
 const iss = `${origin}/actions`;
 let signer = newKey();
+// After a rotation, the first request for the keys fails.
+let lapses = 0;
 const runner = {
   "/actions/.well-known/openid-configuration": () => ({ issuer: iss, jwks_uri: `${iss}/keys` }),
   "/actions/keys": () => ({ keys: [{ kid: signer.kid, ...signer.publicKey.export({ format: "jwk" }) }] }),
-  "/actions/rotate": () => (signer = newKey()).kid,
+  "/actions/rotate": () => ([signer, lapses] = [newKey(), 1])[0].kid,
   "/actions/token": (query, headers) => {
     if (headers.authorization !== "Bearer runner-secret") return {};
     const [iat, ref] = [Math.floor(Date.now() / 1000), `refs/heads/${query.get("branch")}`];
@@ -38,6 +40,7 @@ createServer({ cert: readFileSync(certificate), key: readFileSync(key) }, (reque
   const url = new URL(request.url, origin);
   // The pages would load a font from another server.
   response.setHeader("content-security-policy", "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'");
-  if (runner[url.pathname]) response.end(JSON.stringify(runner[url.pathname](url.searchParams, request.headers)));
+  if (url.pathname === "/actions/keys" && lapses-- > 0) response.writeHead(503).end();
+  else if (runner[url.pathname]) response.end(JSON.stringify(runner[url.pathname](url.searchParams, request.headers)));
   else people(request, response);
 }).listen(new URL(origin).port);

@@ -27,7 +27,8 @@ const CALLS: [(&str, &str); 5] = [
         "operator",
         "CreateSnapshots CheckSnapshots \
          UpdateService RetryCertificate PauseRoutes ResumeRoutes \
-         ScaleService RestartService RunJob RebalanceService RollbackService ControlUpdate RollbackStack",
+         ScaleService RestartService RunJob RebalanceService RollbackService ControlUpdate RollbackStack \
+         Followers/ControlFollower",
     ),
     (
         "deployer",
@@ -35,7 +36,7 @@ const CALLS: [(&str, &str); 5] = [
          DeployStack DeployCompose  RemoveStack RebindData Local/ResolveImage Local/CheckRegistryLogin \
          ClusterImages/ListClusterImages ClusterImages/RemoveClusterImage Local/ListImageVolumes \
          RemoveClusterVolume RestoreClusterVolume ListStackVolumes RestoreSnapshot ExportSnapshot CancelRestore \
-         Followers/LookNow",
+         Followers/LookNow Followers/UpdateVariables",
     ),
     ("deployer --allow-exec", "GetTunnelTarget OpenTunnel CreateOneOff"),
     (

@@ -1,16 +1,20 @@
 //! The `stack follow` and `stack unfollow` commands.
 
-use anyhow::Context;
-use clap::Args;
-use skep_proto::pb;
-use skep_proto::pb::followers_client::FollowersClient;
+use std::io::{self, IsTerminal};
 
-use super::lists::{self, list};
+use clap::Args;
+use skep_proto::pb::followers_client::FollowersClient;
+use skep_proto::pb::{self, FollowerAction, StackState};
+
+use super::super::list::progress;
+use super::super::wait::until;
+use super::lists::{self, find};
 use super::settings::SettingFlags;
-use super::wait::await_deploys;
+use super::wait::{FollowGoal, await_deploys};
 use crate::connect::Daemon;
 use crate::exit::Exit;
-use crate::output::{print, print_to_stderr};
+use crate::output::{now, print, print_to_stderr};
+use crate::prune::agrees;
 use crate::wait::WaitFlags;
 
 /// Flags of `stack follow`.
@@ -18,12 +22,14 @@ use crate::wait::WaitFlags;
 pub(crate) struct FollowFlags {
     #[command(flatten)]
     settings: SettingFlags,
-    /// Drop the stored env files and Compose files that the command leaves out
+    /// Drop the stored variables and Compose files that the command leaves out; with --cancel, end a job without asking
     #[arg(long)]
     force: bool,
-    /// Deploy the newest commit, also if a user has rolled it back or replaced it
+    /// Deploy the newest commit, also if a user has rolled it back or replaced it; this ends a pause
     #[arg(long)]
     redeploy: bool,
+    #[command(flatten)]
+    control: ControlFlags,
     /// Only print the settings, without secret values
     #[arg(long, conflicts_with_all = ["settings", "address", "redeploy", "logs"])]
     show: bool,
@@ -40,6 +46,21 @@ pub(crate) struct FollowFlags {
     address: Option<String>,
 }
 
+/// The flags that steer a follower.
+#[derive(Args, Clone, Debug)]
+#[group(multiple = false, conflicts_with_all = ["settings", "address", "redeploy", "show", "logs"])]
+struct ControlFlags {
+    /// Deploy no commit until --resume; a rollback by hand does the same
+    #[arg(long)]
+    pause: bool,
+    /// End a pause, and deploy the commit that waits
+    #[arg(long)]
+    resume: bool,
+    /// End the running release and roll it back, or else end the build
+    #[arg(long)]
+    cancel: bool,
+}
+
 /// Flags of `stack unfollow`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct UnfollowFlags {
@@ -51,10 +72,7 @@ pub(crate) struct UnfollowFlags {
 pub(in super::super) async fn follow(daemon: &Daemon, flags: &FollowFlags) -> anyhow::Result<Exit> {
     let (mut client, name) = (FollowersClient::new(daemon.channel()), &flags.stack);
     if flags.show {
-        let is_named =
-            |it: &pb::Follower| it.name.eq_ignore_ascii_case(name) || it.live_stacks().any(|it| it.stack == *name);
-        let follower = list(daemon).await?.into_iter().find(is_named);
-        print(&lists::settings(&follower.with_context(|| format!("find the follower {name}; see `skep stack ls`"))?))?;
+        print(&lists::settings(&find(daemon, name).await?))?;
         return Ok(Exit::Done);
     }
     if flags.logs {
@@ -62,13 +80,58 @@ pub(in super::super) async fn follow(daemon: &Daemon, flags: &FollowFlags) -> an
         print(&String::from_utf8_lossy(&log.get_ref().text))?;
         return Ok(Exit::Done);
     }
+    if flags.control.pause {
+        control(daemon, name, FollowerAction::Pause, false).await?;
+        return print(&format!("{name}: paused\n")).map(|()| Exit::Done);
+    } else if flags.control.resume {
+        let asked = control(daemon, name, FollowerAction::Resume, false).await?;
+        return await_deploys(daemon, (name, FollowGoal::NextCommit), &flags.wait, &asked).await;
+    } else if flags.control.cancel {
+        return cancel(daemon, flags).await;
+    }
     let has_settings = flags.address.is_some() || flags.settings != SettingFlags::default();
     let updated = if has_settings { Some(update(daemon, flags).await?) } else { None };
-    let asked = match updated.filter(|_| !flags.redeploy) {
-        Some(asked) => asked,
-        None => client.look_now(pb::FollowerRef { name: name.clone(), redeploys: flags.redeploy }).await?.into_inner(),
+    let (asked, goal) = match updated {
+        Some(asked) if !flags.redeploy => (asked, FollowGoal::Settings),
+        _ => {
+            let asked = client.look_now(pb::FollowerRef { name: name.clone(), redeploys: flags.redeploy }).await?;
+            (pb::AskedLook { variables: updated.and_then(|it| it.variables), ..asked.into_inner() }, FollowGoal::Head)
+        }
     };
-    if flags.wait.detach { Ok(Exit::Done) } else { await_deploys(daemon, name, &flags.wait, &asked).await }
+    await_deploys(daemon, (name, goal), &flags.wait, &asked).await
+}
+
+async fn control(daemon: &Daemon, name: &str, action: FollowerAction, ends_job: bool) -> anyhow::Result<pb::AskedLook> {
+    let request = pb::ControlFollowerRequest { name: name.to_owned(), action: action.into(), ends_job };
+    Ok(FollowersClient::new(daemon.channel()).control_follower(request).await?.into_inner())
+}
+
+/// Cancels a build or a release, and waits for the rollback.
+async fn cancel(daemon: &Daemon, flags: &FollowFlags) -> anyhow::Result<Exit> {
+    let (name, follower) = (&flags.stack, find(daemon, &flags.stack).await?);
+    let (mut jobs, mut releases) = (Vec::new(), Vec::new());
+    for entry in follower.live_stacks().filter(|it| follower.name.eq_ignore_ascii_case(name) || it.stack == *name) {
+        jobs.extend(entry.wait.iter().filter(|it| !it.job.is_empty()).map(|it| it.describe(&entry.stack, now()).0));
+        releases.extend(running_release(&progress(daemon, &entry.stack).await?).map(|number| (&entry.stack, number)));
+    }
+    let asks = !flags.force && !jobs.is_empty() && io::stdin().is_terminal();
+    if asks && !agrees(&format!("WARNING: {}, and may stop half done.\nEnd it? [y/N] ", jobs.join(", "))).await? {
+        return Ok(Exit::Failed);
+    }
+    control(daemon, name, FollowerAction::Cancel, flags.force || asks).await?;
+    for (stack, number) in if flags.wait.detach { Vec::new() } else { releases } {
+        // The rollback is the next revision.
+        let is_over = |it: &mut pb::StackProgress| Ok(running_release(it).is_none_or(|newest| newest > number + 1));
+        if until(daemon, stack, (&flags.wait, flags.wait.deadline()), is_over).await? != Exit::Done {
+            return Ok(Exit::Failed);
+        }
+    }
+    print(&format!("{name}: cancelled\n")).map(|()| Exit::Done)
+}
+
+/// Returns the number of the revision that a stack is deploying.
+fn running_release(progress: &pb::StackProgress) -> Option<u64> {
+    progress.stack.as_ref()?.revisions.last().filter(|it| it.state() == StackState::Deploying).map(|it| it.number)
 }
 
 /// Stores the settings of the command.

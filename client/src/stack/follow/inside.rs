@@ -8,7 +8,7 @@ use anyhow::Context;
 use prost::Message;
 use skep_common::text::decode;
 use skep_compose::{Remark, Stack};
-use skep_proto::model::follow::follow_command;
+use skep_proto::model::follow::{follow_command, quoted_name};
 use skep_proto::pb;
 
 use super::super::archive::{MountedFiles, local_files};
@@ -30,6 +30,11 @@ impl FollowedDeploy {
     /// Returns the variables that the env files have taken from the user's shell.
     pub(in super::super) fn shell(&self) -> impl Iterator<Item = (String, String)> {
         self.0.env_sources.iter().flat_map(|source| source.shell.clone())
+    }
+
+    /// Returns the changed variables, if nothing else differs from the release that runs.
+    pub(in super::super) fn changed_variables(&self) -> &[String] {
+        &self.0.changed_variables
     }
 
     /// Returns the stored files that count as the file at `path`. `folders` are those of the project; their parents count too.
@@ -68,11 +73,14 @@ impl FollowedDeploy {
     /// Adds the way out to each remark about a missing variable or env file.
     pub(in super::super) fn advise(&self, missing: &mut [Remark]) {
         let command = follow_command(&self.0.follower);
-        let is_variable = |it: &&mut Remark| it.message.contains("variable") || it.message.starts_with("the file");
-        for remark in missing.iter_mut().filter(is_variable) {
-            remark.message += &format!(
-                "; `{command} --env-file FILE` stores a file, which counts as .env and under its relative path"
-            );
+        for remark in missing {
+            if remark.message.starts_with("the file") {
+                remark.message += &format!(
+                    "; `{command} --env-file FILE` stores a file, which counts as .env and under its relative path"
+                );
+            } else if remark.message.contains("variable") {
+                remark.message += &format!("; `skep stack env set {} NAME` stores one", quoted_name(&self.0.follower));
+            }
         }
     }
 

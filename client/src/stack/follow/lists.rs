@@ -1,5 +1,6 @@
 //! Reads the followers, and describes them.
 
+use anyhow::Context;
 use serde_json::{Value, json};
 use skep_proto::model::Moment;
 use skep_proto::pb::followers_client::FollowersClient;
@@ -13,6 +14,17 @@ use crate::output::now;
 pub(super) async fn list(daemon: &Daemon) -> Result<Vec<pb::Follower>, Status> {
     let mut client = FollowersClient::new(daemon.channel()).max_decoding_message_size(usize::MAX);
     Ok(client.list_followers(pb::ListFollowersRequest {}).await?.into_inner().followers)
+}
+
+/// Returns the follower of a stack or a preview.
+pub(super) async fn find(daemon: &Daemon, name: &str) -> anyhow::Result<pb::Follower> {
+    let is_named =
+        |it: &pb::Follower| it.name.eq_ignore_ascii_case(name) || it.live_stacks().any(|it| it.stack == name);
+    list(daemon)
+        .await?
+        .into_iter()
+        .find(is_named)
+        .with_context(|| format!("find the follower {name}; see `skep stack ls`"))
 }
 
 /// Returns the followers that the user may see.
@@ -37,6 +49,7 @@ pub(super) fn settings(follower: &pb::Follower) -> String {
         ("Address", vec![spec.address()]),
         ("Compose file", spec.compose_files.clone()),
         ("Env file", holdings.env_files.iter().map(env_file).collect()),
+        ("HTTP", lines(spec.http())),
         ("Profile", spec.profiles.clone()),
         ("Prune", yes(spec.prune)),
         ("Resolve image", lines(&spec.resolve_image)),
@@ -61,6 +74,7 @@ pub(in super::super) fn rows(follower: &pb::Follower) -> Vec<(String, Value)> {
     let pattern = pb::FollowedStack {
         stack: follower.name.clone(),
         branch: follower.spec().branch.clone(),
+        pause: follower.pauses.get(&follower.name).cloned(),
         ..Default::default()
     };
     let own = (follower.makes_previews() || follower.stacks.is_empty()).then_some(&pattern);
@@ -80,13 +94,17 @@ pub(in super::super) fn fields(follower: &pb::Follower, entry: &pb::FollowedStac
         at if follower.error.is_empty() => ago(now().since(Moment(at))),
         at => format!("{}, failed", ago(now().since(Moment(at)))),
     };
-    let is_known = !entry.commit.is_empty() || entry.state() == FollowState::Removing;
+    let state = match &entry.wait {
+        Some(wait) => format!("{}; {}", entry.state_text(), wait.describe(&entry.stack, now()).0),
+        None if !entry.commit.is_empty() || entry.state() == FollowState::Removing => entry.state_text(),
+        None => if entry.pause.is_some() { "paused" } else { "" }.to_owned(),
+    };
     json!({
         "Repository": follower.spec().url,
         "Branch": entry.branch,
         "Commit": entry.short_commit(),
         "Author": entry.author,
-        "Deploy": if is_known { entry.state_text() } else { "" },
+        "Deploy": state,
         "LastLook": look,
         "Log": if follower.error.is_empty() { &entry.log } else { &follower.error },
     })

@@ -34,9 +34,12 @@ pub(super) struct SettingFlags {
     /// Add the services of this profile
     #[arg(long = "profile", value_name = "PROFILE")]
     profiles: Vec<String>,
-    /// Remove the services that are no longer in the files
+    /// Also remove the services that were added by hand, or that an earlier deploy has kept without their files
     #[arg(long)]
     prune: bool,
+    /// Route of a repository that has a Dockerfile and no Compose file; '' removes it
+    #[arg(long, value_name = "HOST[:PORT]")]
+    http: Option<String>,
     /// Query the registry to resolve image names to digests (default: always)
     #[arg(long, value_parser = ["always", "changed", "never"])]
     resolve_image: Option<String>,
@@ -89,6 +92,7 @@ impl SettingFlags {
             basic_auth: self.basic_auth.clone(),
             forward_auth: self.forward_auth.clone(),
             wildcard: self.wildcard.clone(),
+            http: self.http.clone(),
         }
     }
 

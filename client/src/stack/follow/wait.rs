@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use skep_proto::model::Moment;
 use skep_proto::model::follow::follow_command;
 use skep_proto::pb::followers_client::FollowersClient;
 use skep_proto::pb::{self, FollowState};
@@ -13,7 +14,7 @@ use crate::connect::Daemon;
 use crate::error::{self, CommandError, timed_out};
 use crate::exit::Exit;
 use crate::format::progress::Screen;
-use crate::output::{draw_progress, print, print_to_stderr, progress_output};
+use crate::output::{draw_progress, now, print, print_to_stderr, progress_output};
 use crate::wait::{WaitFlags, retry_after_delay};
 
 const POLL_PERIOD: Duration = Duration::from_millis(200);
@@ -24,9 +25,27 @@ const ERROR_PREFIX: &str = "skep: ";
 /// A warning names so many branches without room.
 const NAMED_MAX: usize = 10;
 
+/// The command names a job that has run for this time.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// What a command has asked of a follower.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FollowGoal {
+    /// The stack runs the head of its branch.
+    Head,
+    /// It runs the settings, perhaps with a commit that a user has chosen.
+    Settings,
+    /// Like `Settings`, but the head may fail again afterwards.
+    Variables,
+    /// It runs the commit that has waited, if there was one.
+    NextCommit,
+}
+
 /// The wait of one command.
 struct FollowWait<'a> {
     daemon: &'a Daemon,
+    goal: FollowGoal,
+    has_named_job: bool,
     /// A follower, or one of its previews.
     name: &'a str,
     is_quiet: bool,
@@ -35,14 +54,20 @@ struct FollowWait<'a> {
     printed: Option<pb::FollowerLogRequest>,
 }
 
-/// Waits for the answer to a look.
+/// Names the changed variables, and waits for the answer to a look.
 pub(super) async fn await_deploys(
     daemon: &Daemon,
-    name: &str,
+    (name, goal): (&str, FollowGoal),
     flags: &WaitFlags,
     asked: &pb::AskedLook,
 ) -> anyhow::Result<Exit> {
-    let mut wait = FollowWait { daemon, name, is_quiet: flags.quiet, asked, printed: None };
+    if let Some(names) = asked.variables.as_ref().filter(|it| it.all().next().is_some() && !flags.quiet) {
+        print(&format!("Variables: {names}\n"))?;
+    }
+    if flags.detach {
+        return Ok(Exit::Done);
+    }
+    let mut wait = FollowWait { daemon, goal, has_named_job: false, name, is_quiet: flags.quiet, asked, printed: None };
     let follower = tokio::select! {
         follower = wait.await_answer() => follower?,
         () = sleep_until(flags.deadline()) => {
@@ -110,6 +135,7 @@ impl FollowWait<'_> {
             }
             if let Some(entry) = single.filter(|it| it.state() == FollowState::Deploying) {
                 self.print_output(entry).await?;
+                self.name_slow_job(entry)?;
             }
             if is_over {
                 return Ok(follower);
@@ -117,6 +143,17 @@ impl FollowWait<'_> {
             tries = 0;
             sleep(POLL_PERIOD).await;
         }
+    }
+
+    fn name_slow_job(&mut self, entry: &pb::FollowedStack) -> anyhow::Result<()> {
+        let slow = entry.wait.as_ref().filter(|it| !it.job.is_empty() && now().since(Moment(it.since)) > SILENCE_MAX);
+        if let Some(wait) = slow
+            && !std::mem::replace(&mut self.has_named_job, true)
+        {
+            let (what, way_out) = wait.describe(&entry.stack, now());
+            print_to_stderr(&format!("NOTICE: {what}; {way_out}"))?;
+        }
+        Ok(())
     }
 
     /// Prints the new lines of a deploy. Its error is left to the end of the command.
@@ -145,7 +182,7 @@ impl FollowWait<'_> {
         Ok(())
     }
 
-    /// Prints the output that is still missing. Fails unless each named stack runs the head of its branch.
+    /// Prints the output that is still missing. Fails unless each named stack has reached the goal.
     fn report(&self, follower: &pb::Follower) -> anyhow::Result<()> {
         let (entries, is_pattern) = (self.named(follower), self.name.contains('*'));
         for entry in &entries {
@@ -173,7 +210,25 @@ impl FollowWait<'_> {
         if judged.is_empty() && !is_pattern {
             bail!("deploy stack {}: its branch is gone", self.name);
         }
-        error::all(judged.into_iter().filter_map(failure).collect())
+        let (met, judged): (Vec<_>, Vec<_>) = judged.into_iter().partition(|entry| self.notice(entry).is_some());
+        met.iter().filter_map(|it| self.notice(it)).try_for_each(|text| print_to_stderr(&format!("NOTICE: {text}")))?;
+        error::all(judged.into_iter().filter_map(|entry| failure(entry, self.goal)).collect())
+    }
+
+    /// Returns the notice for a stack that has reached the goal, although it does not run the head of its branch.
+    fn notice(&self, entry: &pb::FollowedStack) -> Option<String> {
+        let (stack, commit) = (&entry.stack, entry.short_commit());
+        let changed = Vec::from_iter(self.asked.variables.iter().flat_map(pb::VariableNames::all));
+        let is_released = !changed.is_empty() && changed.iter().all(|it| !entry.unreleased_variables.contains(it));
+        match self.goal {
+            FollowGoal::Variables if is_released && entry.has_failed() && entry.head.is_none() => Some(format!(
+                "{stack} runs the variables, but commit {commit} has failed again; see `skep stack follow {stack} --logs`"
+            )),
+            FollowGoal::NextCommit if entry.state() == FollowState::Replaced || entry.head.is_some() => Some(format!(
+                "{stack} stays as it is until the next commit; `skep stack follow {stack} --redeploy` deploys the last one again"
+            )),
+            _ => None,
+        }
     }
 }
 
@@ -189,14 +244,11 @@ fn progress_line(entry: &pb::FollowedStack) -> Option<String> {
     (entry.state() != FollowState::Dormant).then(|| format!("{stack}: {}{commit}", entry.state_text()))
 }
 
-/// Returns the error for a stack that does not run the head of its branch.
-fn failure(entry: &pb::FollowedStack) -> Option<anyhow::Error> {
+/// Returns the error for a stack that has not reached a goal.
+fn failure(entry: &pb::FollowedStack, goal: FollowGoal) -> Option<anyhow::Error> {
     let (stack, commit) = (&entry.stack, entry.short_commit());
-    let exit = match entry.exit_code {
-        3 => Exit::RolledBack,
-        4 => Exit::TimedOut,
-        _ => Exit::Failed,
-    };
+    let exit = [Exit::RolledBack, Exit::TimedOut].into_iter().find(|it| u32::from(*it) == entry.exit_code);
+    let exit = exit.unwrap_or(Exit::Failed);
     match entry.state() {
         _ if entry.has_failed() => {
             // Each line gets this prefix again.
@@ -205,14 +257,28 @@ fn failure(entry: &pb::FollowedStack) -> Option<anyhow::Error> {
             let login = format!("({} --registry-auth HOST)", follow_command(stack));
             Some(CommandError { exit, message: message.replace("(skep login)", &login) }.into())
         }
-        FollowState::Deployed => entry
+        FollowState::Deployed if entry.head.is_none() || goal != FollowGoal::Head => entry
             .stale_files()
             .map(|(reason, advice)| anyhow!("deploy all files of commit {commit}: {reason}; {advice}")),
-        FollowState::Replaced => Some(anyhow!(
-            "run commit {commit} in stack {stack}: a user has rolled it back or replaced it, and this stays until the \
-             next commit that changes the stack; the follower has its settings, and `{} --redeploy` deploys it now",
-            follow_command(stack)
-        )),
+        FollowState::Deployed | FollowState::Replaced => {
+            let redeploy = format!("`{} --redeploy` deploys it now", follow_command(stack));
+            let (why, way_out) = match &entry.pause {
+                Some(pause) if entry.waiting_commit().is_some() => {
+                    (pause.reason(), format!("`{}` deploys it", pause.resume_command()))
+                }
+                Some(pause) => (pause.reason(), redeploy),
+                None if entry.cancelled_by.is_empty() => {
+                    ("a user has replaced it, and this stays until the next commit".to_owned(), redeploy)
+                }
+                None => (format!("{} has cancelled it", entry.cancelled_by), redeploy),
+            };
+            let stored = if matches!(goal, FollowGoal::Settings | FollowGoal::Variables) {
+                "the settings are stored but not released, and "
+            } else {
+                ""
+            };
+            Some(anyhow!("run the newest commit in stack {stack}: {why}; {stored}{way_out}"))
+        }
         _ => Some(anyhow!("deploy commit {commit} of stack {stack}: its state is \"{}\"", entry.state_text())),
     }
 }

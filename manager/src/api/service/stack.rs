@@ -64,7 +64,6 @@ pub(super) async fn apply(store: &Store, request: &pb::DeployStackRequest) -> Re
         Ok(deploys::record(state, &author, request, planned, sys::now()))
     };
     let plan = propose_stack(store, ("deploy", name), plan).await?;
-    deploys::check_deployed(&store.read(), &author, name)?;
     if request.seen_notices.is_some() {
         remember_notices(store, name, &plan.lasting_notices).await;
     }
@@ -84,7 +83,10 @@ async fn remember_notices(store: &Store, stack: &str, ids: &[u64]) {
 
 pub(super) async fn restore(store: &Store, request: &pb::RollbackStackRequest) -> Result<pb::StackPlan, ApiError> {
     let _awake = store.wake_stack(&request.name).await;
-    let plan = |state: &State| rollback::rollback(state, request, sys::now(), sys::seed());
+    let plan = |state: &State| {
+        let planned = rollback::rollback(state, request, sys::now(), sys::seed())?;
+        Ok(deploys::explain_rollback(state, &request.name, planned))
+    };
     propose_stack(store, ("roll back", &request.name), plan).await
 }
 

@@ -27,27 +27,23 @@ fn wrong_settings_are_refused_without_the_login() {
 
 #[test]
 fn update_keeps_what_it_does_not_name() {
-    // A name and its capital stand for two files with the same variable.
-    let source = |it: &&str| pb::EnvFileSource {
-        name: it[..1].into(),
-        variables: vec![it[..1].to_lowercase()],
-        ..Default::default()
-    };
+    // A name and its capital stand for two files with the same variable. A digit is its value.
+    let content = |name: &&str| format!("{}={}\n", name[..1].to_lowercase(), &name[1..]).into_bytes();
     let files = |names: &[&str]| pb::FollowerSecrets {
-        env_files: names.iter().map(|name| name.as_bytes().to_vec()).collect(),
-        env_sources: names.iter().map(source).collect(),
+        env_files: names.iter().map(content).collect(),
+        env_sources: names.iter().map(|it| pb::EnvFileSource { name: it[..1].into(), ..Default::default() }).collect(),
         ..Default::default()
     };
     let mut site = deployed();
     site.follow(&pb::FollowStackRequest { secrets: Some(files(&["a", "b"])), ..request("shop", "main") });
     for (has_address, given, force, expected) in [
-        (false, &[][..], false, Some("ab")),
-        (false, &["b2"], false, Some("ab2")),
+        (false, &[][..], false, Some("a=\nb=\n")),
+        (false, &["b2"], false, Some("a=\nb=2\n")),
         (false, &["c"], false, None),
         (true, &["a"], false, None),
         (false, &["b", "c"], false, None),
         (true, &["c", "d"], false, None),
-        (true, &["A", "B"], false, Some("AB")),
+        (true, &["A", "B"], false, Some("a=\nb=\n")),
         (true, &[], true, Some("")),
     ] {
         let (spec, secrets) = (request("", "main").spec.filter(|_| has_address), Some(files(given)));

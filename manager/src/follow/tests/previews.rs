@@ -155,7 +155,7 @@ fn newest_branches_get_the_room() {
     let ages = [("a", 60), ("b", 1), ("c", 30)].map(|(it, age)| (it.to_owned(), (site.world.now - MINUTE * age).0));
     ages.iter().for_each(|(branch, _)| site.push(branch, "a"));
     let (heads, committed_at) = (site.heads.clone(), ages.into());
-    let listing = pb::BranchListing { heads, committed_at, is_concurrent: true, ..Default::default() };
+    let listing = pb::BranchListing { heads, committed_at, ..Default::default() };
     let order = site.report(&Step::Listed(listing));
     assert_eq!((order.branch.as_str(), order.further.len()), ("b", 0));
 }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use skep_common::web::WebOptions;
 use skep_proto::pb;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::guard::login::{Identity, IssuerKeys, LoginError, SignedToken, discovery_url, encode};
 use crate::store::Store;
@@ -24,6 +24,9 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
 const KEYS_AGE_MAX: Duration = Duration::from_secs(600);
 /// Minimum time between two requests for the keys of an issuer. Logins with an unknown key share the next one.
 const KEYS_PAUSE: Duration = Duration::from_secs(2);
+/// The logins that wait for the keys fail after so many requests, each after this delay.
+const KEYS_TRIES_MAX: u32 = 3;
+const KEYS_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of codes that fail within [`CODES_PERIOD`], of one address and in all. Further ones are not sent.
 const PEER_CODES_MAX: usize = 20;
 const CODES_MAX: usize = 300;
@@ -82,6 +85,18 @@ impl Issuers {
         }
     }
 
+    /// Returns the keys of an issuer. A lapse of its server does not fail a pipeline, unless it takes all the time.
+    async fn ask_for_keys(&self, rule: &pb::LoginRule, url: &str) -> Result<Value, LoginError> {
+        let (began, mut tries) = (Instant::now(), 1);
+        loop {
+            match self.ask(rule, url, Request::builder(), String::new()).await {
+                Err(_) if tries < KEYS_TRIES_MAX && began.elapsed() < ANSWER_TIME_MAX => tries += 1,
+                result => return result,
+            }
+            sleep(KEYS_RETRY_DELAY).await;
+        }
+    }
+
     /// Returns the discovery document of a rule's issuer.
     pub(super) async fn discover(&self, rule: &pb::LoginRule) -> Result<Value, LoginError> {
         self.ask(rule, &discovery_url(&rule.issuer), Request::builder(), String::new()).await
@@ -108,7 +123,7 @@ impl Issuers {
                 sleep_until(earlier.map_or(asked_at, |(at, _)| at + KEYS_PAUSE)).await;
                 let at = Instant::now();
                 *last = Some((at, None));
-                let set = self.ask(rule, keys_url, Request::builder(), String::new()).await;
+                let set = self.ask_for_keys(rule, keys_url).await;
                 let result = set.map(|set| Arc::new(IssuerKeys::of(&set)));
                 if let Ok(keys) = &result {
                     *source.known.lock() = Some((at, Arc::clone(keys)));

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
     JobRun, JobStatus, MissedRuns, Mode, Moment, NodeState, RunCause, RunState, Schedule, Slot, Task,
 };
@@ -351,6 +352,8 @@ fn advance_schedule(view: &PlannerView<'_>, status: &mut JobStatus) {
             let is_skipped = schedule.missed == MissedRuns::Skip && is_missed(schedule, due, now);
             let missed = is_skipped.then(|| "the cluster had no leader at that time".to_owned());
             let paused = view.state.trial_reach().map(|_| "schedules are paused in a trial restore".to_owned());
+            let preview = stack_of(&spec.labels).and_then(|stack| view.state.preview(stack));
+            let paused = paused.or(preview.map(|_| "a preview runs no schedule".to_owned()));
             match paused.or(missed).or_else(|| status.obstacle(spec.job.concurrency)) {
                 Some(reason) => (status.skipped, status.last_skip) = (status.skipped + 1, Some((due, reason))),
                 None => status.begin_run((spec, view.service.spec_version), RunCause::Schedule, now),

@@ -1,6 +1,7 @@
 //! Tests of stacks in a small cluster, with the real orchestrator. A task with the image `bad`
 //! fails, and a task with the image `slow` does not start.
 
+mod crashes;
 mod databases;
 mod objects;
 mod order;
@@ -38,6 +39,9 @@ use crate::fixture::{World, port, replicated};
 use crate::requests::service_progress::service_progress;
 use crate::store::{Change, LeaderState, Refusal, Transaction};
 use crate::{orchestrator, scheduler};
+
+/// A task with the image `late` crashes after this time, which is longer than its monitor time.
+const LATE_CRASH: Duration = Duration::from_secs(7);
 
 fn world() -> World {
     let mut world = World::new(2);
@@ -149,6 +153,9 @@ impl World {
             match (task.desired, image.as_str()) {
                 (DesiredState::Shutdown | DesiredState::Remove, _) => Some((task.id, TaskState::Shutdown)),
                 (DesiredState::Ready, _) | (_, "slow") => None,
+                (_, "late") if task.status.running_since.is_some_and(|it| self.now.since(it) >= LATE_CRASH) => {
+                    Some((task.id, TaskState::Failed))
+                }
                 (_, "bad") => Some((task.id, TaskState::Failed)),
                 _ => (task.status.state < TaskState::Running).then_some((task.id, TaskState::Running)),
             }

@@ -118,3 +118,17 @@ fn dropped_rule_for_access_stays_until_the_old_program_has_stopped() {
         assert!(!is_guarded(&world), "{routes}");
     }
 }
+
+#[test]
+fn labels_for_a_missing_traefik_get_the_line_of_their_route() {
+    let labels = [
+        ("traefik.http.routers.a.rule", "Host(`a.test`) && Path(`/`)"),
+        ("traefik.http.services.a.loadbalancer.server.port", "81"),
+    ];
+    let web =
+        edited(service("web", "v1"), |spec| spec.labels.extend(labels.map(|(key, value)| (key.into(), value.into()))));
+    for (other, is_told) in [("redis", true), ("traefik:3", false)] {
+        let plan = world().stack_plan(&request(vec![web.clone(), service("other", other)])).plan;
+        assert_eq!(plan.steps.iter().any(|step| step.notice.contains(r#"`x-skep: {http: "a.test:81"}`"#)), is_told);
+    }
+}

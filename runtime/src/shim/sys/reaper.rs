@@ -6,22 +6,32 @@
 //! image needs no additional executable. This process has the same user, capabilities and system
 //! call filter as the program. The filter may forbid unusual system calls, so this module uses only
 //! common ones.
+//!
+//! The process executes Skep's binary anew, which drops the memory of the shim. So the container may open
+//! `/proc/1/fd/1` and `/proc/1/environ`, as cron jobs do. If that fails, the process works on and stays closed.
 
-use std::io;
+use std::ffi::CString;
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStringExt;
 
 use libc::{c_int, pid_t};
-use nix::unistd::{Pid, getpid, setpgid, tcsetpgrp};
+use nix::unistd::{Pid, execve, getpid, setpgid, tcsetpgrp};
+use rustix::fs::{StatVfsMountFlags, statvfs};
 
-/// Number of descriptors that this process closes, starting at descriptor 0. The process never has
+const OWN_PROGRAM: &std::ffi::CStr = c"/proc/self/exe";
+
+/// This process closes the descriptors below this number, except the standard streams. It never has
 /// more than this many open descriptors.
 const DESCRIPTORS_MAX: c_int = 256;
 
 /// Forks the calling process. The child returns from this function and then runs the program. The
-/// parent stays in this function until the program has ended, and then exits.
+/// parent stays in this function until the program has ended, and then exits. `env` has the
+/// variables of the container.
 ///
 /// # Errors
 /// If the process cannot be cloned, for example because of the process limit.
-pub(crate) fn fork_program() -> io::Result<()> {
+pub(crate) fn fork_program(env: &[CString]) -> io::Result<()> {
+    let (mut reader, writer) = io::pipe()?;
     let former = block_signals();
     // SAFETY: the process has one thread, so the child gets a consistent copy of its memory.
     match unsafe { libc::fork() } {
@@ -31,11 +41,26 @@ pub(crate) fn fork_program() -> io::Result<()> {
             Err(error)
         }
         0 => {
+            // The pipe ends when the first process is ready, so the program can open its streams at once.
+            drop(writer);
+            let _ = reader.read_to_end(&mut Vec::new());
             enter_foreground();
             set_mask(&former);
             Ok(())
         }
-        program => run(program),
+        program => {
+            execute_again(program, env);
+            run(program)
+        }
+    }
+}
+
+/// Executes the fork server's command with the process id of the program, which leads to [`run`]. Returns if that fails,
+/// or if the container could then write to the binary. *Source:* CVE-2019-5736.
+fn execute_again(program: pid_t, env: &[CString]) {
+    if statvfs(OWN_PROGRAM).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)) {
+        let words = std::env::args_os().chain([program.to_string().into()]);
+        let _ = execve(OWN_PROGRAM, &Vec::from_iter(words.flat_map(|word| CString::new(word.into_vec()))), env);
     }
 }
 
@@ -50,8 +75,9 @@ fn enter_foreground() {
 }
 
 /// Forwards signals and reaps ended processes until the program has ended.
-fn run(program: pid_t) -> ! {
-    for descriptor in 0..DESCRIPTORS_MAX {
+pub(crate) fn run(program: pid_t) -> ! {
+    let _ = rustix::thread::set_name(c"skep:init");
+    for descriptor in 3..DESCRIPTORS_MAX {
         // SAFETY: this process never returns to code that uses any of its descriptors.
         unsafe { libc::close(descriptor) };
     }
