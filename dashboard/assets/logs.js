@@ -11,12 +11,14 @@ const element = (name, textContent) => Object.assign(document.createElement(name
 const isAtEnd = () => log.scrollHeight - log.scrollTop - log.clientHeight < 30;
 let socket, timer;
 
-function row({ at, source, text }) {
+function row({ at, source, parts }) {
   const line = element("div", "");
+  const text = parts.map(([, part]) => part).join("");
   const start = search.value ? text.toLowerCase().indexOf(search.value.toLowerCase()) : -1;
   const end = start + search.value.length;
+  const colored = ([color, part]) => (color === null ? part : Object.assign(element("i", part), { className: `color${color}` }));
   line.append(element("span", `${clock.format(at)} ${source}  `));
-  line.append(...(start < 0 ? [text] : [text.slice(0, start), element("mark", text.slice(start, end)), text.slice(end)]));
+  line.append(...(start < 0 ? parts.map(colored) : [text.slice(0, start), element("mark", text.slice(start, end)), text.slice(end)]));
   return line;
 }
 
@@ -34,7 +36,7 @@ function show({ lines, skipped, warning }) {
     if (old !== batch && (count > LINES_MAX || letters > LETTERS_MAX)) old.remove();
   }
   if (follow.checked) log.scrollTop = log.scrollHeight;
-  status.textContent = count ? "" : search.value ? "No line matches." : "No output yet.";
+  status.textContent = count ? "" : search.value ? "No line matches among the newest 100,000 of each task. The timeline searches older ones." : "No output yet.";
 }
 
 function askForMore() {

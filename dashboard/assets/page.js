@@ -57,7 +57,7 @@ async function loadLogs() {
   const logs = find("#logs", localize(parse(await response.text())));
   if (!find("#lines", logs)) throw new Error("the login has no key");
   find("#logs").replaceWith(logs);
-  if (location.hash === "#lines") find("#lines").scrollIntoView();
+  if (["#lines", "#requests"].includes(location.hash)) find(location.hash).scrollIntoView();
 }
 
 function startWidget() {
@@ -121,6 +121,7 @@ async function refresh() {
   if (!focus.isConnected) [...document.links].find((link) => link.href === focus.href)?.focus({ preventScroll: true });
   document.title = page.title;
   version = response.headers.get("etag");
+  if (find("#logs .empty") && !find("main[data-live]")) location.reload();
   startWidget();
 }
 
@@ -227,6 +228,14 @@ if (location.pathname === "/ui/login" && answer.has("state")) {
 const section = find(".sidebar [aria-current]");
 if (section) section.parentNode.scrollLeft = section.offsetLeft - innerWidth / 3;
 localize(document);
+// A copied address must show the same range later.
+const address = new URL(location);
+for (const { dataset } of document.querySelectorAll("input[data-sets]")) address.searchParams.set(dataset.sets, dataset.at);
+if (find("input[data-sets]")) history.replaceState(null, "", address);
+// A manager forgets its sessions when it restarts.
+if (find("[name=secret]") && sessionStorage.token && localStorage.sessionKey && location.pathname !== "/ui/login") {
+  logIn(sessionStorage.token).then(() => location.reload(), (error) => (find("[role=alert]").textContent = error.message));
+}
 if (find("#logs")) loadLogs().catch(() => (find("#logs .empty").textContent = "The dashboard did not send them. Reload the page, or log in again."));
 startWidget();
 stayCurrent();

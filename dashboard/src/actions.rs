@@ -1,5 +1,6 @@
 //! The changes that a user can make. Each one has a form that asks first and shows the command.
 
+use skep_proto::model::data::source_text;
 use std::time::Duration;
 
 use axum::extract::Path;
@@ -179,7 +180,7 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
         PageAction::Drain => drain::effects(view, name).await?,
         PageAction::Recover => recovery::effects(view, name).await?,
         PageAction::Rollback => failed_versions(&history, to)?,
-        _ if action.is_for_data() => data_choices(view, name).await?,
+        _ if action.is_for_data() => data_choices(view, name, action == PageAction::UseCopy).await?,
         _ if action.is_for_follower() => follower_fields(view, action, name).await,
         _ => Markup::default(),
     };
@@ -256,8 +257,11 @@ async fn follower_fields(view: &ClusterView<'_>, action: PageAction, name: &str)
 }
 
 /// Lets the user choose a node, and a replica if several wait. An option has its flag for the command.
-async fn data_choices(view: &ClusterView<'_>, service: &str) -> Result<Markup, Status> {
-    let (nodes, progress) = tokio::try_join!(view.nodes(), view.progress(service))?;
+async fn data_choices(view: &ClusterView<'_>, service: &str, needs_copy: bool) -> Result<Markup, Status> {
+    let (mut nodes, progress) = tokio::try_join!(view.nodes(), view.progress(service))?;
+    let is_awaited = |source: &String| progress.slots.iter().any(|it| it.error.contains(&source_text(source)));
+    let has_copy = |data: &pb::NodeData| data.marks.iter().flat_map(|it| it.sources.keys()).any(is_awaited);
+    nodes.retain(|node| !needs_copy || node.description.data.as_ref().is_some_and(has_copy));
     let waiting = progress.slots.iter().filter(|it| it.slot > 0 && is_wait_for_data(&it.error));
     let slots: Vec<u32> = waiting.map(|it| it.slot).collect();
     Ok(html! {

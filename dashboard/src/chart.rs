@@ -96,12 +96,16 @@ fn chart(settings: &TimeChart<'_>, points: &[(u64, u64)]) -> Markup {
                 h3 { span.muted { (name) " " } @if let Some((_, value)) = current { (unit(*value)) } }
                 small { @if let Some(peak) = peak { "peak " (unit(peak)) } @else { "no measurements yet" } }
             }
+            small.scale { (unit(top)) }
             svg viewBox="0 0 360 100" preserveAspectRatio="none" role="img" aria-label={ (name) " in the last hour" } {
                 path d="M0 0H360M0 50H360M0 100H360" {}
                 @for run in points.chunk_by(|a, b| b.0 - a.0 <= step_ms) {
                     @let line: String = run.iter().map(|(at, value)| format!("{} {} ", x(*at), 100 - value.saturating_mul(100) / top)).collect();
                     path.area d={ "M" (line) "V100H" (x(run[0].0)) } {}
                     path.curve d={ "M" (line) "h0" } {}
+                }
+                @for part in points.chunk_by(|a, b| x(a.0) / 15 == x(b.0) / 15) {
+                    rect.value x=(x(part[0].0).min(359) / 15 * 15) width="15" height="100" { title { (unit(part.iter().map(|it| it.1).max().unwrap_or(0))) } }
                 }
                 @for (at, release) in marks.iter().filter(|(at, _)| now.saturating_sub(*at) <= minutes * MINUTE_MS) {
                     path.release d={ "M" (x(*at)) " 0V100" } { title { (release) } }

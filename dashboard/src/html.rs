@@ -90,7 +90,9 @@ pub(crate) fn shorten(text: &str) -> String {
 /// Gives a message of the API a capital letter and a period.
 pub(crate) fn sentence(message: &str) -> String {
     let mut letters = message.trim_end_matches('.').chars();
-    letters.next().map(|first| format!("{}{}.", first.to_uppercase(), letters.as_str())).unwrap_or_default()
+    let is_name = message.split(' ').next().is_some_and(|word| word.contains(['_', '.', '/']));
+    let capital = |first: char| if is_name { first.to_string() } else { first.to_uppercase().to_string() };
+    letters.next().map(|first| format!("{}{}.", capital(first), letters.as_str())).unwrap_or_default()
 }
 
 /// Shows a message of the API, which has commands between backticks.

@@ -16,6 +16,7 @@ mod actions;
 mod assets;
 mod chart;
 mod client;
+mod colors;
 mod diff;
 mod drain;
 mod html;

@@ -19,6 +19,7 @@ use tokio::time::{Instant, interval, sleep_until, timeout};
 use tonic::Status;
 
 use crate::client::{PING_INTERVAL, READ_TIME_MAX, UserClient, explain};
+use crate::colors;
 use crate::html::encode;
 use crate::server::Visitor;
 use crate::summary::task_name;
@@ -123,7 +124,9 @@ impl PendingLines {
             self.task_names.insert(source.task, escape_lines(&name));
         }
         for line in reply.lines {
-            if self.search.is_empty() || String::from_utf8_lossy(&line.data).to_lowercase().contains(&self.search) {
+            if self.search.is_empty()
+                || colors::plain(&String::from_utf8_lossy(&line.data)).to_lowercase().contains(&self.search)
+            {
                 self.bytes += line.data.len();
                 // Without a copy, the line would keep the buffer of its whole reply in memory.
                 self.lines.push_back(pb::LogLine { data: Bytes::copy_from_slice(&line.data), ..line });
@@ -141,8 +144,8 @@ impl PendingLines {
 
     fn take(&mut self) -> String {
         let lines = self.lines.drain(..).map(|line| {
-            let text = escape_lines(String::from_utf8_lossy(&line.data).trim_end_matches('\r'));
-            json!({ "at": line.at, "source": self.task_names.get(&line.task), "text": text })
+            let parts = colors::parts(&String::from_utf8_lossy(&line.data));
+            json!({ "at": line.at, "source": self.task_names.get(&line.task), "parts": parts })
         });
         let batch = json!({ "lines": lines.collect::<Vec<_>>(), "skipped": self.skipped, "warning": self.warning });
         (self.bytes, self.skipped, self.warning, self.has_news) = Default::default();

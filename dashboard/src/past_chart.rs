@@ -147,12 +147,20 @@ impl ChartRange<'_> {
         curves.iter_mut().for_each(|(_, _, limits)| limits.retain(|point| point.1 <= top));
         let span = self.until - self.since;
         let column_ms = span / COLUMNS;
+        let peaks_at = |start: u64| {
+            let lines = curves.iter().filter_map(|(series, points, _)| {
+                let inside = points.iter().filter(|(at, _)| *at < start + column_ms && at + series.step_ms > start);
+                Some(format!("{} {}", series.service, (measure.unit)(inside.map(|point| point.1).max()?)))
+            });
+            Vec::from_iter(lines).join("\n").trim().to_owned()
+        };
         html! {
             figure.card.padded.chart.past {
                 figcaption.row {
                     h3.muted { (measure.name) }
                     small { @if let Some(peak) = peak { "peak " ((measure.unit)(peak)) } @else { "no measurements" } }
                 }
+                small.scale { ((measure.unit)(top)) }
                 svg viewBox={ "0 0 " (WIDTH) " 100" } preserveAspectRatio="none" aria-label=(measure.name) {
                     path d={ "M0 0H" (WIDTH) "M0 50H" (WIDTH) "M0 100H" (WIDTH) } {}
                     @for (place, (series, points, limits)) in curves.iter().enumerate() {
@@ -161,11 +169,11 @@ impl ChartRange<'_> {
                             @if !limits.is_empty() { path.limit d=(self.path(limits, series.step_ms, top)) {} }
                         }
                     }
-                    @for column in (0..COLUMNS).filter(|_| span > 5 * MINUTE_MS) {
+                    @for column in 0..COLUMNS {
                         @let middle = self.since + column * column_ms + column_ms / 2;
                         @let reach = (3 * column_ms / 2).max(2 * MINUTE_MS);
-                        a href=((self.link)(middle.saturating_sub(reach), middle.saturating_add(reach))) tabindex="-1" aria-label="Narrow the range" {
-                            rect x=(column * WIDTH / COLUMNS) width=(WIDTH / COLUMNS + 1) height="100" {}
+                        a href=[(span > 5 * MINUTE_MS).then(|| (self.link)(middle.saturating_sub(reach), middle.saturating_add(reach)))] tabindex="-1" aria-label="Narrow the range" {
+                            rect x=(column * WIDTH / COLUMNS) width=(WIDTH / COLUMNS + 1) height="100" { title { (peaks_at(middle - column_ms / 2)) } }
                         }
                     }
                     @for (at, release) in self.marks.iter().filter(|(at, _)| (self.since..=self.until).contains(at)) {
@@ -177,13 +185,18 @@ impl ChartRange<'_> {
                     @if !points.is_empty() && (!series.service.is_empty() || !limits.is_empty()) {
                         span class={ "series" (place) } {
                             @if series.service.is_empty() { "in use" } @else { (series.service) }
-                            @if let Some((_, limit)) = limits.last() { " (dashed: limit " ((measure.unit)(*limit)) ")" }
+                            @if let Some(limit) = lasting_limit(limits) { " (dashed: limit " ((measure.unit)(limit)) ")" }
                         }
                     }
                 } }
             }
         }
     }
+}
+
+/// Returns the newest limit that has lasted. The step of a release has that of its old and new tasks together.
+fn lasting_limit(limits: &[(u64, u64)]) -> Option<u64> {
+    limits.windows(2).rfind(|pair| pair[0].1 == pair[1].1).map(|pair| pair[1].1)
 }
 
 fn exact_duration(ms: u64) -> String {

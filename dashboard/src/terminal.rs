@@ -112,10 +112,21 @@ async fn run(visitor: Visitor, task: String, socket: &mut WebSocket) -> Result<S
     };
     let target = TunnelsClient::new(visitor.client.channel()).get_tunnel_target(reference(&task)).await?;
     let node = TaskNode { client: visitor.client, task: target.into_inner().task };
-    let words: Vec<&str> = command.split_whitespace().collect();
-    let (exec, mut program) =
-        within(START_TIME_MAX, node.start(if words.is_empty() { &SHELL } else { &words }, size)).await?;
-    let shell = if words.is_empty() { Some(within(START_TIME_MAX, read_pid(&mut program)).await?) } else { None };
+    let typed = skep_common::shell::words(&command);
+    let typed = typed.ok_or_else(|| Status::invalid_argument("the program has an open quote; close it"))?;
+    let words = match Vec::from_iter(typed.iter().map(String::as_str))[..] {
+        [] => SHELL.to_vec(),
+        [shell] if matches!(shell.rsplit('/').next(), Some("sh" | "ash" | "bash" | "dash" | "zsh")) => {
+            vec![shell, "-c", "echo $$; exec \"$0\"", shell]
+        }
+        ref words => words.to_vec(),
+    };
+    let (exec, mut program) = within(START_TIME_MAX, node.start(&words, size)).await?;
+    let shell = if typed.len() < 2 && words.len() > 2 {
+        Some(within(START_TIME_MAX, read_pid(&mut program)).await?)
+    } else {
+        None
+    };
     let relayed = visitor.session.ended.run_until_cancelled(relay(&node, &exec, program, socket)).await;
     within(START_TIME_MAX, async {
         let state = read_json(node.call("GET", &format!("{exec}/json"), Value::Null).await?).await?;

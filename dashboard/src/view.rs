@@ -42,7 +42,7 @@ const RECORDS_MAX: u32 = 1_000;
 const DONE_CHECKS_MAX: usize = 100;
 
 /// The parameters in the URL of a page.
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct PageQuery {
     /// The text to search for.
@@ -56,8 +56,13 @@ pub(crate) struct PageQuery {
     pub node: String,
     pub since: String,
     pub until: String,
-    /// The pattern for its lines, and whether it shows those around each match.
+    /// The status and the path of its requests, and the only task whose lines it shows.
+    pub status: String,
+    pub path: String,
+    pub task: String,
+    /// The text in its lines, whether that is a pattern, and whether it shows the lines around each match.
     pub grep: String,
+    pub pattern: bool,
     pub context: bool,
     /// Whether the request has the key of its session. The server sets this.
     #[serde(skip)]
@@ -348,8 +353,17 @@ impl<'a> ClusterView<'a> {
     }
 
     pub(crate) async fn volume_backups(&self) -> Result<Vec<pb::VolumeBackup>, Status> {
+        Ok(self.backups().await?.volumes)
+    }
+
+    /// Returns what the leader does about the data of lost nodes.
+    pub(crate) async fn recoveries(&self) -> Vec<pb::RecoveryNote> {
+        self.backups().await.unwrap_or_default().recoveries
+    }
+
+    async fn backups(&self) -> Result<pb::VolumeBackups, Status> {
         let mut client = BackupsClient::new(self.client.channel()).max_decoding_message_size(usize::MAX);
-        Ok(self.read_one("backups", unary(client.list_volume_backups(pb::ListVolumeBackupsRequest {}))).await?.volumes)
+        self.read_one("backups", unary(client.list_volume_backups(pb::ListVolumeBackupsRequest {}))).await
     }
 
     pub(crate) async fn routes(&self, request: pb::ListRoutesRequest) -> Result<pb::RouteList, Status> {

@@ -16,6 +16,8 @@ pub struct EdgeOptions {
     pub proxy_senders: Vec<String>,
     /// Whether trusted proxies are believed only in `X-Forwarded-For` and `X-Forwarded-Proto`.
     pub only_client_headers: bool,
+    /// Whether the node reaches neither a leader nor another node. The ping then fails.
+    pub is_isolated: bool,
     /// The hosts whose visitors get a maintenance page.
     pub pauses: Vec<EdgePause>,
     /// The options of the routes, by the keys of their upstreams.

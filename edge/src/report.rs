@@ -33,6 +33,8 @@ pub struct ServiceCounters {
     /// Number of responses by the time until their head. The buckets are not cumulative. The last
     /// one has the times above all [`LATENCY_BOUNDS`].
     pub latency_buckets: [u64; LATENCY_BOUNDS.len() + 1],
+    /// The part of them that is slow on a path which is usually slow, such as a long poll.
+    pub usual_waits: [u64; LATENCY_BOUNDS.len() + 1],
     /// The sum of these times.
     pub latency_sum: Duration,
 }

@@ -54,6 +54,8 @@ pub(crate) struct HistoryScan<'a> {
     /// The next message.
     pub answer: pb::HistoryAnswer,
     pub sources_sent: u32,
+    /// The services that have got one of the selected requests.
+    pub served: BTreeSet<SeriesName>,
     out: &'a mut dyn Write,
     bytes: usize,
     sent: Instant,
@@ -75,6 +77,7 @@ impl NodeHistory {
             query: question.query.clone().unwrap_or_default(),
             answer: pb::HistoryAnswer::default(),
             sources_sent: 0,
+            served: BTreeSet::new(),
             out,
             bytes: 0,
             sent: Instant::now(),
@@ -178,13 +181,16 @@ impl HistoryScan<'_> {
         let overlaps =
             |header: &pb::FrameHeader| header.highest_ns >= *range.start() && header.lowest_ns <= *range.end();
         let (dir, question) = (series.dir(&self.history.root), self.question);
-        // The id of a task selects all services, but only the losses of its own service matter.
-        let names =
-            |it: &pb::HistorySelector| it.task_prefix.is_empty() && it.has_service(&series.stack, &series.service);
-        let mut matters = kind != SegmentKind::Lines || question.selects(&series.stack, names);
+        // A host or the id of a task selects all services, but only the losses of its own service matter.
+        let names = |it: &pb::HistorySelector| {
+            it.task_prefix.is_empty() && it.host.is_empty() && it.has_service(&series.stack, &series.service)
+        };
+        let mut matters =
+            series.service.is_empty() || self.served.contains(series) || question.selects(&series.stack, names);
         let mut gap =
             self.history.gaps.lock().get(&(series.clone(), kind)).cloned().filter(overlaps).unwrap_or_default();
-        for (_, path) in segments(&dir, kind) {
+        let last = if kind == SegmentKind::Lines { segments(&dir, SegmentKind::LastLines) } else { Vec::new() };
+        for (_, path) in segments(&dir, kind).into_iter().chain(last) {
             // Some filesystems keep only whole seconds.
             let highest_ms = path.metadata().and_then(|it| it.modified()).map_or(0, unix_ms) + 1_000;
             let Some(file) = (highest_ms >= range.start() / MS_NS).then(|| File::open(&path).ok()).flatten() else {
@@ -193,8 +199,8 @@ impl HistoryScan<'_> {
             let segment = Rc::new(SegmentFile { series: series.clone(), kind, path });
             let scanned = frame::scan(&file, |header, body| {
                 let is_own = header.source.as_ref().is_none_or(|source| SeriesName::of(source) == *series);
-                matters |=
-                    header.source.iter().any(|source| question.selects(&source.stack, |it| it.has_source(source)));
+                matters |= kind == SegmentKind::Lines
+                    && header.source.iter().any(|source| question.selects(&source.stack, |it| it.has_source(source)));
                 if overlaps(&header) && header.is_gap {
                     widen(&mut gap, &header);
                 } else if overlaps(&header) && is_own {
@@ -226,8 +232,9 @@ impl HistoryScan<'_> {
         let count = if gap.lost == 0 { "some".to_owned() } else { format!("at least {}", gap.lost) };
         let start =
             if gap.lowest_ns == 0 { String::new() } else { format!("after {} and ", time_text(gap.lowest_ns / MS_NS)) };
+        let cause = if gap.cause.is_empty() { String::new() } else { format!(", because {}", gap.cause) };
         self.warn(format!(
-            "{count} {} are missing {start}before {}, because of a flood, a full disk or a damaged log file",
+            "{count} {} are missing {start}before {}{cause}",
             subject(series, kind),
             time_text(gap.highest_ns / MS_NS + 1_000)
         ));

@@ -20,10 +20,10 @@ const SEGMENT_BYTES_MAX: u64 = 8 << 20;
 /// The diary has this size beside the budget.
 const DIARY_BYTES_MAX: u64 = 32 << 20;
 
-/// In an hour, the lines of a service may add the budget divided by this number, and so may its requests.
-const HOURLY_DIVISOR: u64 = 64;
+/// The budget has room for at least so many segments.
+const SEGMENTS_MIN: u64 = 64;
 
-/// Further requests of a service in a minute are only counted.
+/// Further server errors of a service in a minute are only counted, and so are further other requests.
 const REQUESTS_PER_MINUTE: usize = 600;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -40,9 +40,8 @@ pub(crate) struct DiskBudget {
     pub is_disk_low: bool,
     measured: Option<Instant>,
     pub hour_begun: Instant,
-    added: BTreeMap<(SeriesName, SegmentKind), u64>,
     minute_begun: Instant,
-    requests: BTreeMap<SeriesName, usize>,
+    requests: BTreeMap<(SeriesName, bool), usize>,
 }
 
 /// Returns the size of a filesystem and its available bytes, without the reserve for root.
@@ -61,37 +60,33 @@ impl DiskBudget {
             is_disk_low: false,
             measured: None,
             hour_begun: Instant::now(),
-            added: BTreeMap::new(),
             minute_begun: Instant::now(),
             requests: BTreeMap::new(),
         }
     }
 
     pub(crate) fn segment_bytes(&self) -> u64 {
-        SEGMENT_BYTES_MAX.min(self.usage.bytes_max / HOURLY_DIVISOR)
+        SEGMENT_BYTES_MAX.min(self.usage.bytes_max / SEGMENTS_MIN)
     }
 
-    /// Returns whether a series may add a frame. The diary always may: it is small, and tells of the full disk.
-    pub(crate) fn admits(&mut self, series: &SeriesName, kind: SegmentKind) -> bool {
-        let added = *self.added.entry((series.clone(), kind)).or_default();
-        series.service.is_empty() || (!self.is_disk_low && added < self.usage.bytes_max / HOURLY_DIVISOR)
+    /// Returns whether a series may add a frame. The diary and the last lines always may: they tell of the full disk.
+    pub(crate) fn admits(&self, series: &SeriesName, kind: SegmentKind) -> bool {
+        series.service.is_empty() || kind == SegmentKind::LastLines || !self.is_disk_low
     }
 
-    pub(crate) fn add(&mut self, series: &SeriesName, kind: SegmentKind, bytes: u64) {
-        *self.added.entry((series.clone(), kind)).or_default() += bytes;
+    pub(crate) fn add(&mut self, bytes: u64) {
         self.usage.bytes += bytes;
     }
 
-    /// Returns how many of these requests a service may still store in this minute.
-    pub(crate) fn take_requests(&mut self, series: &SeriesName, wanted: usize) -> usize {
+    /// Returns whether a service may still store such a request in this minute.
+    pub(crate) fn take_request(&mut self, series: &SeriesName, is_server_error: bool) -> bool {
         if self.minute_begun.elapsed() >= MINUTE {
             self.minute_begun = Instant::now();
             self.requests.clear();
         }
-        let taken = self.requests.entry(series.clone()).or_default();
-        let granted = wanted.min(REQUESTS_PER_MINUTE - *taken);
-        *taken += granted;
-        granted
+        let taken = self.requests.entry((series.clone(), is_server_error)).or_default();
+        *taken += 1;
+        *taken <= REQUESTS_PER_MINUTE
     }
 
     /// Lets the next round measure the files.
@@ -104,7 +99,7 @@ impl DiskBudget {
 #[derive(Clone, Debug, Default)]
 struct StoredFile {
     path: PathBuf,
-    /// The files of a group share a size: those of a service, or the segments of one kind in the diary.
+    /// The files of a group share a size: the last lines of a service, its other files, or one kind in the diary.
     group: usize,
     /// Within a group, the lowest rank is removed first: the oldest segment, and the ring last.
     rank: u64,
@@ -135,6 +130,13 @@ fn excess(files: &mut Vec<StoredFile>, bytes_max: u64) -> Vec<StoredFile> {
     removed
 }
 
+/// Estimates what a group adds in a day from its segments, the oldest first. One segment has at most a day.
+fn daily_bytes(segments: &[StoredFile], now_ms: u64) -> u64 {
+    let later: u64 = segments[1..].iter().map(|file| file.bytes).sum();
+    let span_ms = now_ms.saturating_sub(segments[0].highest_ms).max(DAY_MS / 24);
+    if later == 0 { segments[0].bytes } else { later.saturating_mul(DAY_MS / 1_000) / (span_ms / 1_000) }
+}
+
 /// Returns the lowest time in the first frames of a segment.
 fn lowest_ms(file: &StoredFile) -> u64 {
     let mut lowest = file.highest_ms;
@@ -147,7 +149,7 @@ fn lowest_ms(file: &StoredFile) -> u64 {
 impl NodeHistory {
     /// Returns the size of the history. Does not block.
     pub fn usage(&self) -> pb::HistoryUsage {
-        self.budget.lock().usage
+        self.budget.lock().usage.clone()
     }
 
     /// Looks at the disk, and removes files if it is time for that. Returns whether a new hour has begun.
@@ -158,7 +160,6 @@ impl NodeHistory {
         let is_new_hour = budget.hour_begun.elapsed() >= HOUR;
         if is_new_hour {
             budget.hour_begun = Instant::now();
-            budget.added.clear();
         }
         let pb::HistoryUsage { bytes, bytes_max, .. } = budget.usage;
         if is_new_hour || bytes > bytes_max || budget.measured.is_none_or(|at| at.elapsed() >= MINUTE) {
@@ -171,7 +172,8 @@ impl NodeHistory {
     }
 
     fn sweep(&self, bytes_max: u64, expires: bool) {
-        let dirs: Vec<PathBuf> = SeriesName::stored(&self.root).iter().map(|series| series.dir(&self.root)).collect();
+        let all = SeriesName::stored(&self.root);
+        let dirs: Vec<PathBuf> = all.iter().map(|series| series.dir(&self.root)).collect();
         let mut files: Vec<_> = dirs.iter().enumerate().flat_map(|(group, dir)| self.files_in(dir, group)).collect();
         let mut own = self.files_in(&SeriesName::default().dir(&self.root), 0);
         if expires {
@@ -193,6 +195,13 @@ impl NodeHistory {
         let usage = &mut self.budget.lock().usage;
         usage.bytes = files.iter().map(|file| file.bytes).sum();
         usage.oldest = oldest.unwrap_or(0);
+        usage.daily_bytes.clear();
+        files.retain(|file| file.rank != u64::MAX);
+        files.sort_by_key(|file| (file.group, file.rank));
+        for group in files.chunk_by(|a, b| a.group == b.group) {
+            *usage.daily_bytes.entry(all[group[0].group / 2].service.clone()).or_default() +=
+                daily_bytes(group, now_ns() / MS_NS);
+        }
     }
 
     fn files_in(&self, dir: &Path, group: usize) -> Vec<StoredFile> {
@@ -202,13 +211,13 @@ impl NodeHistory {
             let kind = SegmentKind::ALL.into_iter().find(|kind| kind.number_of(&path).is_some());
             let days = match kind {
                 _ if !self.is_on() => 0,
-                Some(SegmentKind::Lines | SegmentKind::Requests) => self.days,
+                Some(SegmentKind::Lines | SegmentKind::LastLines | SegmentKind::Requests) => self.days,
                 None if !path.ends_with(RING_FILE) => self.days,
                 _ => self.days.max(RING_DAYS),
             };
             Some(StoredFile {
                 path,
-                group: group + usize::from(kind == Some(SegmentKind::Failures)),
+                group: 2 * group + usize::from(matches!(kind, Some(SegmentKind::Failures | SegmentKind::LastLines))),
                 rank: if kind.is_some() { highest_ms } else { u64::MAX },
                 bytes: metadata.blocks() * 512,
                 highest_ms,
@@ -231,6 +240,19 @@ mod tests {
             let removed = excess(&mut all.to_vec(), bytes_max);
             assert_eq!(Vec::from_iter(removed.iter().map(|file| file.rank)), ranks, "{bytes_max}");
         }
+    }
+
+    #[test]
+    fn daily_bytes_follow_from_the_segments_after_the_oldest() {
+        let all = [0, 1, 2].map(|half_days| StoredFile {
+            highest_ms: half_days * DAY_MS / 2,
+            bytes: 50,
+            ..Default::default()
+        });
+        assert_eq!(
+            [daily_bytes(&all, DAY_MS), daily_bytes(&all, 2 * DAY_MS), daily_bytes(&all[..1], 0)],
+            [100, 50, 50]
+        );
     }
 
     #[test]

@@ -17,6 +17,7 @@ use skep_proto::pb;
 
 use crate::answer::{HistoryScan, ListedFrame};
 use crate::live::LiveLog;
+use crate::node::GapCause;
 use crate::records::{LineRecord, read_chunk, records};
 use crate::segments::{SegmentKind, SeriesName};
 
@@ -271,8 +272,13 @@ impl HistoryScan<'_> {
         let mut expected = state.file;
         for linked in files.iter().filter(|file| file.number >= state.file) {
             if linked.number > expected && linked.start_ns() >= *range.start() && self.history.is_on() {
-                let gap =
-                    pb::FrameHeader { lowest_ns: state.last_ns, highest_ns: linked.start_ns(), ..Default::default() };
+                let cause = GapCause::Rotation.text();
+                let gap = pb::FrameHeader {
+                    lowest_ns: state.last_ns,
+                    highest_ns: linked.start_ns(),
+                    cause,
+                    ..Default::default()
+                };
                 self.warn_of_gap(&SeriesName::of(&log.source), SegmentKind::Lines, &gap);
             }
             expected = linked.number + 1;

@@ -59,8 +59,34 @@ pub(crate) fn now_ns() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX))
 }
 
+/// Why data was not stored.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum GapCause {
+    Rotation,
+    Damage,
+    Disk,
+    Requests,
+}
+
+impl GapCause {
+    pub(crate) fn text(self) -> String {
+        match self {
+            Self::Rotation => "the task has filled all its log files within seconds",
+            Self::Damage => "the log file of the task is damaged",
+            Self::Disk => "the disk had no room",
+            Self::Requests => "a node keeps 600 server errors and 600 other requests of a service a minute",
+        }
+        .to_owned()
+    }
+}
+
 /// Widens a gap by another one.
 pub(crate) fn widen(gap: &mut pb::FrameHeader, other: &pb::FrameHeader) {
+    for cause in other.cause.split(", or ") {
+        if !gap.cause.contains(cause) {
+            gap.cause = if gap.cause.is_empty() { cause.to_owned() } else { format!("{}, or {cause}", gap.cause) };
+        }
+    }
     gap.lowest_ns = if gap.is_gap { gap.lowest_ns.min(other.lowest_ns) } else { other.lowest_ns };
     gap.highest_ns = gap.highest_ns.max(other.highest_ns);
     gap.lost = gap.lost.saturating_add(other.lost);
@@ -159,7 +185,13 @@ impl NodeHistory {
         let state = log.state.lock();
         if let Err(error) = log.link(&state) {
             tracing::warn!(container.id = container, %error, "the last lines of a task cannot enter the history");
-            self.note_gap(&SeriesName::of(&log.source), SegmentKind::Lines, (state.last_ns, now_ns()), 0);
+            self.note_gap(
+                &SeriesName::of(&log.source),
+                SegmentKind::Lines,
+                (state.last_ns, now_ns()),
+                0,
+                GapCause::Disk,
+            );
         }
     }
 
@@ -176,20 +208,29 @@ impl NodeHistory {
         plain: &[u8],
     ) -> io::Result<bool> {
         let bytes_max = {
-            let mut budget = self.budget.lock();
+            let budget = self.budget.lock();
             if !self.is_on() || !(header.is_gap || budget.admits(series, kind)) {
                 return Ok(false);
             }
             budget.segment_bytes()
         };
         let bytes = self.writer.lock().append((&series.dir(&self.root), kind), header, plain, bytes_max)?;
-        self.budget.lock().add(series, kind, bytes);
+        self.budget.lock().add(bytes);
         Ok(true)
     }
 
     /// Records that data of a time was not stored. An unknown beginning is 0.
-    pub(crate) fn note_gap(&self, series: &SeriesName, kind: SegmentKind, (from_ns, to_ns): (u64, u64), lost: u64) {
-        let gap = pb::FrameHeader { lowest_ns: from_ns.min(to_ns), highest_ns: to_ns, lost, ..Default::default() };
+    pub(crate) fn note_gap(
+        &self,
+        series: &SeriesName,
+        kind: SegmentKind,
+        (from_ns, to_ns): (u64, u64),
+        lost: u64,
+        cause: GapCause,
+    ) {
+        let cause = cause.text();
+        let gap =
+            pb::FrameHeader { lowest_ns: from_ns.min(to_ns), highest_ns: to_ns, lost, cause, ..Default::default() };
         if self.is_on() {
             widen(self.gaps.lock().entry((series.clone(), kind)).or_default(), &gap);
         }

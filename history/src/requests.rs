@@ -8,7 +8,7 @@ use skep_proto::model::history::{MS_NS, TAIL_MAX, time_text};
 use skep_proto::pb;
 
 use crate::answer::HistoryScan;
-use crate::node::{NodeHistory, now_ns};
+use crate::node::{GapCause, NodeHistory, now_ns};
 use crate::samples::narrow;
 use crate::segments::{SegmentKind, SeriesName};
 
@@ -31,21 +31,23 @@ impl NodeHistory {
             times.clone().min().zip(times.max())
         };
         let whole = times(&records).unwrap_or((now_ns(), now_ns()));
-        records.truncate(self.budget.lock().take_requests(&series, records.len()));
+        records.retain(|record| self.budget.lock().take_request(&series, record.status >= 500));
+        let mut cause = GapCause::Requests;
         records.iter_mut().for_each(|record| record.client = network_of(&record.client));
-        let mut kept = (0, whole.0);
+        let mut kept = 0;
         if let Some((lowest_ns, highest_ns)) = times(&records) {
             let source = pb::LineSource { stack: series.stack.clone(), service: service.into(), ..Default::default() };
             let header = pb::FrameHeader { source: Some(source), lowest_ns, highest_ns, ..Default::default() };
             let count = records.len() as u64;
             let body = pb::RequestRecords { records, ..Default::default() }.encode_to_vec();
-            if matches!(self.store(&series, SegmentKind::Requests, &header, &body), Ok(true)) {
-                kept = (count, highest_ns);
+            match self.store(&series, SegmentKind::Requests, &header, &body) {
+                Ok(true) => kept = count,
+                _ => cause = GapCause::Disk,
             }
         }
-        if kept.0 < all {
+        if kept < all {
             let end = if lost > 0 { now_ns() } else { whole.1 };
-            self.note_gap(&series, SegmentKind::Requests, (kept.1, end), all - kept.0);
+            self.note_gap(&series, SegmentKind::Requests, (whole.0, end), all - kept, cause);
         }
     }
 
@@ -83,7 +85,10 @@ impl HistoryScan<'_> {
             for record in pb::RequestRecords::decode(&self.read(&frame)?[..]).unwrap_or_default().records {
                 if range.contains(&record.time_ns) && self.question.selects(stack, |it| it.has_request(stack, &record))
                 {
-                    found.push(pb::FailedRequest { record: Some(record), stack: stack.clone(), revision: 0 });
+                    self.served.insert(frame.segment.series.clone());
+                    let request =
+                        |record| pb::FailedRequest { record: Some(record), stack: stack.clone(), ..Default::default() };
+                    found.extend(self.query.admits(&record).then(|| request(record)));
                 }
             }
             if found.len() > 2 * wanted {
@@ -91,6 +96,10 @@ impl HistoryScan<'_> {
                 found.truncate(wanted + 1);
                 floor_ns = found.last().map(time);
             }
+        }
+        // A host names no service, so its gaps are known only now.
+        for series in self.served.clone() {
+            self.frames(&series, SegmentKind::Requests, &range, |_, _| {})?;
         }
         found.sort_by_key(time);
         let left_out = found.len().saturating_sub(wanted);

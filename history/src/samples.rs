@@ -163,7 +163,8 @@ impl NodeHistory {
     pub(crate) fn points(&self, series: &SeriesName, question: &pb::HistoryQuestion) -> Vec<pb::SamplePoint> {
         let (since, until) = question.query.as_ref().map_or((0, 0), |query| (query.since, query.until));
         let first = narrow(since / MINUTE_MS).min(u32::MAX - 2 * ring::SLOTS);
-        let minutes = first..=narrow(until / MINUTE_MS).min(this_minute().max(first + ring::SLOTS - 1));
+        let minutes =
+            first..=narrow(until.saturating_sub(1) / MINUTE_MS).min(this_minute().max(first + ring::SLOTS - 1));
         let current = self.minutes.lock().get(series).copied().filter(|slot| minutes.contains(&slot.minute));
         let mut points = Vec::new();
         let mut add = |slot: SampleSlot| {

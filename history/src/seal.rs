@@ -8,9 +8,12 @@ use skep_runtime::logs::{LineSplitter, Stream};
 
 use crate::budget::EVICTED_FILE;
 use crate::live::{LinkedFile, LiveLog};
-use crate::node::{NodeHistory, now_ns};
+use crate::node::{GapCause, NodeHistory, now_ns};
 use crate::records::{CHUNK_BYTES, read_chunk, records};
 use crate::segments::{SegmentKind, SeriesName, segments};
+
+/// A running task's lines are sealed only beyond this size, so that at least a quarter of a frame is left at its end.
+const UNSEALED_BYTES: u64 = CHUNK_BYTES as u64 * 5 / 4;
 
 /// Returns the header for some records, and their number.
 fn header_of(source: &pb::LineSource, run: u64, first: u64, bytes: &[u8]) -> (pb::FrameHeader, u64) {
@@ -30,7 +33,7 @@ impl NodeHistory {
     pub fn maintain(&self) {
         let _alone = self.maintenance.lock();
         // The lines of a quiet task must not wait for its end, because the disk can be full by then.
-        let bytes_min = if self.keep_bounds() { 1 } else { CHUNK_BYTES as u64 };
+        let bytes_min = if self.keep_bounds() { 1 } else { UNSEALED_BYTES };
         self.take_use();
         let mut result = Ok(());
         let mut changed = Vec::new();
@@ -64,7 +67,7 @@ impl NodeHistory {
         let (files, linked) = linked.map_or_else(|error| (log.files(), Err(error)), |files| (files, Ok(())));
         for (place, file) in files.iter().enumerate().filter(|(_, file)| file.number >= before.0) {
             let is_closed = has_ended || place + 1 < files.len() || file.is_orphan();
-            if !self.seal_file(log, file, is_closed, bytes_min)? {
+            if !self.seal_file(log, file, (is_closed, has_ended && place + 1 == files.len()), bytes_min)? {
                 break;
             }
         }
@@ -74,11 +77,17 @@ impl NodeHistory {
     }
 
     /// Stores the lines of one file; of an open one, only while `bytes_min` are left. Returns whether the file is finished.
-    fn seal_file(&self, log: &LiveLog, file: &LinkedFile, is_closed: bool, bytes_min: u64) -> io::Result<bool> {
+    fn seal_file(
+        &self,
+        log: &LiveLog,
+        file: &LinkedFile,
+        (is_closed, is_last): (bool, bool),
+        bytes_min: u64,
+    ) -> io::Result<bool> {
         let series = SeriesName::of(&log.source);
         let mut at = log.state.lock().clone();
         if at.file < file.number {
-            self.note_gap(&series, SegmentKind::Lines, (at.last_ns, file.start_ns()), 0);
+            self.note_gap(&series, SegmentKind::Lines, (at.last_ns, file.start_ns()), 0, GapCause::Rotation);
         }
         at.offset = file.unread_from(&at);
         at.file = file.number;
@@ -89,7 +98,7 @@ impl NodeHistory {
                 if is_closed {
                     // No record can be found behind damage.
                     if at.offset < file.metadata.len() {
-                        self.note_gap(&series, SegmentKind::Lines, (at.last_ns, file.end_ns()), 0);
+                        self.note_gap(&series, SegmentKind::Lines, (at.last_ns, file.end_ns()), 0, GapCause::Damage);
                     }
                     let mut state = log.state.lock();
                     state.file += 1;
@@ -98,11 +107,19 @@ impl NodeHistory {
                 return Ok(is_closed);
             }
             let (header, count) = header_of(&log.source, log.run, at.records, &chunk.records);
-            match if count == 0 { Ok(true) } else { self.store(&series, SegmentKind::Lines, &header, &chunk.records) } {
+            let is_end = is_last && file.metadata.len().saturating_sub(at.offset) < UNSEALED_BYTES;
+            let kind = if is_end { SegmentKind::LastLines } else { SegmentKind::Lines };
+            match if count == 0 { Ok(true) } else { self.store(&series, kind, &header, &chunk.records) } {
                 Ok(true) => {}
                 // The link alone must not keep a file on the disk.
                 _ if file.is_orphan() => {
-                    self.note_gap(&series, SegmentKind::Lines, (header.lowest_ns, header.highest_ns), count);
+                    self.note_gap(
+                        &series,
+                        SegmentKind::Lines,
+                        (header.lowest_ns, header.highest_ns),
+                        count,
+                        GapCause::Disk,
+                    );
                 }
                 // Readers find these lines in the file, and a later round tries again.
                 stored => return stored,
@@ -137,7 +154,7 @@ impl NodeHistory {
         splitter.finish(now, &mut bytes);
         let (header, count) = header_of(source, now, 0, &bytes);
         if count > 0 && !matches!(self.store(&series, SegmentKind::Lines, &header, &bytes), Ok(true)) {
-            self.note_gap(&series, SegmentKind::Lines, (now, now), count);
+            self.note_gap(&series, SegmentKind::Lines, (now, now), count, GapCause::Disk);
         }
     }
 
@@ -164,7 +181,7 @@ impl NodeHistory {
         self.gaps.lock().retain(|(other, _), _| other != series);
         let dir = series.dir(&self.root);
         let mut bytes = 0;
-        for (_, path) in [SegmentKind::Lines, SegmentKind::Requests].into_iter().flat_map(|kind| segments(&dir, kind)) {
+        for (_, path) in SegmentKind::ALL.into_iter().flat_map(|kind| segments(&dir, kind)) {
             bytes += path.metadata()?.len();
             fs::remove_file(path)?;
         }

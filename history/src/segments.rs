@@ -23,6 +23,8 @@ const NAME_BYTES_MAX: usize = 100;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SegmentKind {
     Lines,
+    /// The last lines of ended tasks. They are apart, so that a flood of a later task cannot displace a crash.
+    LastLines,
     Requests,
     /// The failures of tasks. They are apart, so that a crash loop cannot displace the releases.
     Failures,
@@ -30,11 +32,12 @@ pub(crate) enum SegmentKind {
 }
 
 impl SegmentKind {
-    pub(crate) const ALL: [Self; 4] = [Self::Lines, Self::Requests, Self::Failures, Self::Diary];
+    pub(crate) const ALL: [Self; 5] = [Self::Lines, Self::LastLines, Self::Requests, Self::Failures, Self::Diary];
 
     pub(crate) fn word(self) -> &'static str {
         match self {
             Self::Lines => "lines",
+            Self::LastLines => "last",
             Self::Requests => "requests",
             Self::Failures => "failures",
             Self::Diary => "events",

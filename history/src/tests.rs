@@ -127,7 +127,8 @@ impl TestNode {
     }
 
     fn segments(&self, stack: &str, service: &str) -> Vec<(u64, PathBuf)> {
-        segments(&SeriesName::new(stack, service).dir(&self.history.root), SegmentKind::Lines)
+        let dir = SeriesName::new(stack, service).dir(&self.history.root);
+        [SegmentKind::Lines, SegmentKind::LastLines].map(|kind| segments(&dir, kind)).concat()
     }
 
     fn pass_an_hour(&self) {
@@ -214,7 +215,13 @@ fn search_for_a_task_warns_only_of_its_own_service() {
     let node = TestNode::new(DEFAULT);
     node.run("shop_web.1", &[(1, "a")]);
     node.run("blog_web.1", &[(2, "b")]);
-    node.history.note_gap(&SeriesName::new("blog", "blog_web"), SegmentKind::Lines, (1, 2), 0);
+    node.history.note_gap(
+        &SeriesName::new("blog", "blog_web"),
+        SegmentKind::Lines,
+        (1, 2),
+        0,
+        crate::node::GapCause::Disk,
+    );
     for (task, warns) in [("shop_web.1", false), ("blog_web.1", true)] {
         let selectors = vec![pb::HistorySelector { task_prefix: task.into(), ..Default::default() }];
         let page = node.ask(&pb::HistoryQuestion { selectors, ..question(HistoryTopic::Lines, grep("")) });
@@ -405,24 +412,24 @@ fn file_that_the_shim_has_removed_too_early_is_a_gap() {
 }
 
 #[test]
-fn flood_keeps_its_beginning_and_spares_a_quiet_service() {
-    let node = TestNode::new(HistorySettings { bytes: Some(1 << 20), ..DEFAULT });
+fn flood_displaces_only_its_own_oldest_lines_and_no_crash() {
+    let node = TestNode::new(HistorySettings { bytes: Some(2 << 20), ..DEFAULT });
     node.run("shop_db.1", &[(0, "quiet")]);
-    node.run("shop_web.0", &[(1, "beginning"), (2, &noise(0))]);
-    node.run("shop_web.1", &[(3, "flood"), (4, &noise(1))]);
-    let (lines, warnings) = node.search(grep("^(quiet|beginning|flood)"));
-    assert!(
-        lines == "quiet beginning" && warnings.starts_with("at least 1001 lines of shop_web"),
-        "{lines}; {warnings}"
-    );
-    for hour in 2..30 {
-        node.pass_an_hour();
-        node.run(&format!("shop_web.{hour}"), &[(hour * 1_000, &noise(hour))]);
-    }
+    let mut log = node.start("shop_web.1", FileLimits::default());
+    node.write(&mut log, 1, "beginning");
+    let mut flood = |seconds: std::ops::Range<u64>| {
+        seconds.for_each(|second| node.write(&mut log, second * 1_000, &noise(second)));
+        node.history.maintain();
+    };
+    flood(1..10);
+    node.run("shop_web.2", &[(10_000, "crash")]);
+    assert_eq!(node.search(grep("^(quiet|beginning|crash)")), clean("quiet beginning crash"));
+    flood(11..80);
     node.history.maintain();
-    let (lines, warnings) = node.search(grep("^(quiet|beginning)"));
-    assert!(lines == "quiet" && warnings.contains("were removed to make room"), "{lines}; {warnings}");
-    assert!((900 << 10..=1 << 20).contains(&node.history.usage().bytes), "{:?}", node.history.usage());
+    let (lines, warnings) = node.search(grep("^(quiet|beginning|crash)"));
+    assert!(lines == "quiet crash" && warnings.contains("were removed to make room"), "{lines}; {warnings}");
+    let usage = node.history.usage();
+    assert!((1 << 20..=2 << 20).contains(&usage.bytes) && usage.hours_that_fit() < Some(48), "{usage:?}");
 }
 
 #[test]
@@ -516,7 +523,7 @@ fn json_files_count_through_their_rotation() {
 }
 
 #[test]
-fn requests_beyond_600_a_minute_are_counted() {
+fn slow_requests_beyond_600_a_minute_displace_no_error_and_concern_only_their_service() {
     let node = TestNode::new(DEFAULT);
     let record =
         |ms| pb::RequestRecord { time_ns: (node.start + ms) * MS_NS, client: "10.1.2.3".into(), ..Default::default() };
@@ -525,6 +532,20 @@ fn requests_beyond_600_a_minute_are_counted() {
     let page = node.ask(&question(HistoryTopic::Requests, pb::HistoryQuery { tail: 1, ..Default::default() }));
     assert_eq!(page.requests[0].record, Some(pb::RequestRecord { client: "10.1.2.0/24".into(), ..record(599) }));
     assert!(page.requests.len() == 1 && page.warnings[0].starts_with("at least 105 requests of shop_web"), "{page:?}");
+
+    let error = pb::RequestRecord { status: 500, host: "shop.test".into(), path: "/orders/17".into(), ..record(800) };
+    node.history.add_requests("shop", "shop_web", vec![error], 0);
+    for (host, status, path, expected) in [
+        ("shop.test", "5xx", "/orders/*", (1, 1)),
+        ("shop.test", "502", "", (0, 1)),
+        ("shop.test", "", "/order", (0, 1)),
+        ("chat.test", "", "", (0, 0)),
+    ] {
+        let query = pb::HistoryQuery { status: status.into(), path: path.into(), ..Default::default() };
+        let selectors = vec![pb::HistorySelector { host: host.into(), ..Default::default() }];
+        let page = node.ask(&pb::HistoryQuestion { selectors, ..question(HistoryTopic::Requests, query) });
+        assert_eq!((page.requests.len(), page.warnings.len()), expected, "{host} {status} {path}");
+    }
 }
 
 #[test]

@@ -9,6 +9,7 @@ pub(crate) mod images;
 mod judged;
 mod losses;
 mod project;
+mod ring;
 mod verdicts;
 
 use std::sync::mpsc::channel;

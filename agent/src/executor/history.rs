@@ -31,6 +31,12 @@ pub(super) fn follow(history: &NodeHistory, runtime: &Runtime, order: &TaskOrder
     containers.iter().for_each(|id| history.follow(id.as_str(), source.clone(), &runtime.log_dirs(id)));
 }
 
+/// Returns the hours that the history holds, if they are fewer than three days. A short flood does not fill half of it.
+pub(super) fn short_hours(history: &NodeHistory) -> Option<u32> {
+    let usage = history.usage();
+    u32::try_from(usage.hours_that_fit()?).ok().filter(|hours| *hours < 72 && usage.bytes > usage.bytes_max / 2)
+}
+
 /// Passes a report to the history, with the limits of the running tasks.
 pub(super) fn note_load(history: &NodeHistory, runtime: &Runtime, report: &pb::LoadReport) {
     let mut limits = BTreeMap::<ServiceId, [Option<u64>; 2]>::new();

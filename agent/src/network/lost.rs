@@ -16,7 +16,8 @@ pub(super) struct LostTasks(BTreeMap<(ObjectId, ServiceId), BTreeMap<IpAddr, Con
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Connections {
-    Open,
+    /// They lead to the task on the peer with this number.
+    Open(u32),
     Ended,
 }
 
@@ -35,15 +36,22 @@ impl LostTasks {
             // The removal of a node takes its tasks out of the view, often before they have a replacement.
             lost.retain(|address, state| {
                 match tasks().find(|it| addresses(&it.addresses).any(|own| own == *address)) {
-                    Some(task) => !view.is_up(task.peer),
-                    None => *state == Connections::Open && view.service(network, service).is_some(),
+                    Some(task) if view.is_up(task.peer) => {
+                        // A task that has stopped itself frees its address, which its replacement may get.
+                        due.extend(matches!(state, Connections::Open(peer) if *peer != task.peer).then_some(*address));
+                        false
+                    }
+                    Some(_) => true,
+                    None => *state != Connections::Ended && view.service(network, service).is_some(),
                 }
             });
-            for address in tasks().filter(|task| is_down(task.peer)).flat_map(|task| addresses(&task.addresses)) {
-                lost.entry(address).or_insert(Connections::Open);
+            for task in tasks().filter(|task| is_down(task.peer)) {
+                for address in addresses(&task.addresses) {
+                    lost.entry(address).or_insert(Connections::Open(task.peer));
+                }
             }
             let is_replaced = !lost.is_empty() && tasks().any(|task| task.ready && view.is_up(task.peer));
-            for (address, state) in lost.iter_mut().filter(|(_, state)| is_replaced && **state == Connections::Open) {
+            for (address, state) in lost.iter_mut().filter(|(_, state)| is_replaced && **state != Connections::Ended) {
                 *state = Connections::Ended;
                 // Another task may have got the address of a task that has left the view.
                 if !view.is_address_up(network, *address) {
@@ -125,6 +133,12 @@ mod tests {
             'u' => peer(1, false),
             'g' => task(1, false, false),
             's' => task(2, false, true),
+            'a' => match task(2, false, true) {
+                Change::Endpoint(it) => {
+                    Change::Endpoint(pb::NetworkEndpoint { addresses: vec!["10.0.0.1".into()], ..it })
+                }
+                other => other,
+            },
             _ => task(2, true, true),
         };
         story.chars().filter(|letter| step(vec![change(*letter)])).collect()
@@ -133,6 +147,7 @@ mod tests {
     #[test]
     fn connections_to_a_lost_task_end_once_when_another_task_is_ready() {
         // The node goes down or comes up, its task is gone, and another task starts or is ready.
+        assert_eq!(ends("dgaa"), "a", "the replacement has the same address");
         for (story, expected) in [("dsrrd", "r"), ("rd", "d"), ("dsur", ""), ("dgsr", "r"), ("rg", ""), ("rdud", "dd")]
         {
             assert_eq!(ends(story), expected, "{story}");

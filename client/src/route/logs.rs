@@ -1,5 +1,6 @@
 //! The `route logs` command.
 
+use skep_common::request_path::path_pattern;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -37,12 +38,52 @@ pub(crate) struct RouteLogsFlags {
     /// Show the requests that got 5xx or 499, or waited more than a second; nodes keep them for 14 days
     #[arg(long, conflicts_with = "follow")]
     failed: bool,
+    /// Show only the requests with this status, such as 502 or 5xx
+    #[arg(long, value_parser = parse_status)]
+    status: Option<String>,
+    /// Show only the requests for this path and below it; * stands for an id
+    #[arg(long, value_parser = parse_path)]
+    path: Option<String>,
+    /// Count the requests of each method, path and status
+    #[arg(long, conflicts_with_all = ["follow", "format"])]
+    summary: bool,
     /// Print one JSON object for each request
     #[arg(long, value_parser = ["json"])]
     format: Option<String>,
     /// Hosts, services or stacks [default: all requests]
     #[arg(value_name = "ROUTE")]
     routes: Vec<String>,
+}
+
+fn parse_status(text: &str) -> Result<String, &'static str> {
+    let digits = text.trim_end_matches(['x', 'X']);
+    (text.len() == 3 && digits.parse::<u16>().is_ok())
+        .then(|| text.to_owned())
+        .ok_or("write a status such as 502, or 5xx")
+}
+
+fn parse_path(text: &str) -> Result<String, &'static str> {
+    text.starts_with('/').then(|| text.to_owned()).ok_or("write a path such as /cart")
+}
+
+impl RouteLogsFlags {
+    fn filter(&self) -> pb::HistoryQuery {
+        let [status, path] = [&self.status, &self.path].map(|it| it.clone().unwrap_or_default());
+        pb::HistoryQuery { status, path, ..Default::default() }
+    }
+}
+
+/// Returns a table with the most frequent kind of request first.
+fn summary(records: &[pb::RequestRecord]) -> String {
+    let mut counts = BTreeMap::<_, usize>::new();
+    for it in records {
+        *counts.entry((it.status, format!("{} {}{}", it.method, it.host, path_pattern(&it.path)))).or_default() += 1;
+    }
+    let mut rows = Vec::from_iter(counts);
+    rows.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+    let lines =
+        rows.iter().map(|((status, request), count)| format!("{count:<8}{status:<9}{}\n", escape_line(request)));
+    format!("COUNT   STATUS   REQUEST\n{}", String::from_iter(lines))
 }
 
 /// Prints requests. With `--follow`, continues with the next leader.
@@ -53,11 +94,12 @@ pub(super) async fn run(daemon: &Daemon, flags: &RouteLogsFlags) -> anyhow::Resu
     if flags.failed {
         let since = start.map_or(0, |it| it.0);
         let tail = flags.tail.map_or(0, |tail| tail.clamp(1, TAIL_MAX));
-        return print_failed(daemon, flags, pb::HistoryQuery { refs, since, until, tail, ..Default::default() }).await;
+        return print_failed(daemon, flags, pb::HistoryQuery { refs, since, until, tail, ..flags.filter() }).await;
     }
     let mut request =
         pb::RouteLogsRequest { refs, tail: flags.tail, since: start.map_or(0, |it| it.0), follow: flags.follow };
-    if until != 0 {
+    if until != 0 || flags.summary || (!flags.follow && flags.filter() != pb::HistoryQuery::default()) {
+        let until = if until == 0 { u64::MAX } else { until };
         return print_until(daemon, flags, pb::RouteLogsRequest { tail: None, ..request }, until).await;
     }
     let begun = now();
@@ -81,8 +123,13 @@ pub(super) async fn run(daemon: &Daemon, flags: &RouteLogsFlags) -> anyhow::Resu
 /// Prints the failed and slow requests from the history.
 async fn print_failed(daemon: &Daemon, flags: &RouteLogsFlags, query: pb::HistoryQuery) -> anyhow::Result<()> {
     let mut pages = history::client(daemon).list_failed_requests(query).await?.into_inner();
+    let mut counted = Vec::new();
     while let Some(page) = pages.message().await? {
         history::print_warnings(&page)?;
+        if flags.summary {
+            counted.extend(page.requests.into_iter().filter_map(|it| it.record));
+            continue;
+        }
         for pb::FailedRequest { record, revision, .. } in page.requests.into_iter().filter(|_| flags.tail != Some(0)) {
             let mut text = line(&record.unwrap_or_default(), flags.format.is_some());
             if flags.format.is_some() {
@@ -93,22 +140,27 @@ async fn print_failed(daemon: &Daemon, flags: &RouteLogsFlags, query: pb::Histor
             print_exact(&(text + "\n"))?;
         }
     }
-    Ok(())
+    if flags.summary { print_exact(&summary(&counted)) } else { Ok(()) }
 }
 
-/// Prints the recent requests up to a time.
+/// Prints the selected ones of the recent requests, up to a time.
 async fn print_until(
     daemon: &Daemon,
     flags: &RouteLogsFlags,
     request: pb::RouteLogsRequest,
     until: u64,
 ) -> anyhow::Result<()> {
-    let mut records = Vec::new();
+    let (mut records, filter) = (Vec::new(), flags.filter());
     for batch in collect(daemon.routes().route_logs(request).await?.into_inner()).await? {
         warn_of_silence(&batch)?;
-        records.extend(batch.records.into_iter().filter(|record| record.time_ns / MS_NS <= until));
+        records.extend(
+            batch.records.into_iter().filter(|record| record.time_ns / MS_NS <= until && filter.admits(record)),
+        );
     }
     let first = flags.tail.map_or(0, |tail| records.len().saturating_sub(tail as usize));
+    if flags.summary {
+        return print_exact(&summary(&records[first..]));
+    }
     records[first..].iter().try_for_each(|record| print_exact(&(line(record, flags.format.is_some()) + "\n")))
 }
 
@@ -124,11 +176,11 @@ async fn print_log(
     request: pb::RouteLogsRequest,
     printed: &mut BTreeMap<String, u64>,
 ) -> anyhow::Result<()> {
-    let earlier = printed.clone();
+    let (earlier, filter) = (printed.clone(), flags.filter());
     let mut batches = daemon.routes().route_logs(request).await?.into_inner();
     while let Some(batch) = batches.message().await? {
         warn_of_silence(&batch)?;
-        for record in batch.records.iter().filter(|it| earlier.get(&it.node) < Some(&it.time_ns)) {
+        for record in batch.records.iter().filter(|it| earlier.get(&it.node) < Some(&it.time_ns) && filter.admits(it)) {
             print_exact(&(line(record, flags.format.is_some()) + "\n"))?;
             printed.insert(record.node.clone(), record.time_ns);
         }
@@ -173,4 +225,25 @@ fn line(record: &pb::RequestRecord, is_json: bool) -> String {
         format!("{time} {node} {client} {method} {host}{path} {status} {bytes}B {ms:.1}ms {service} {repeat}{error}")
             .trim_end(),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn summary_counts_paths_with_ids_as_one() {
+        let records =
+            [("/cart", 500), ("/orders/1", 502), ("/orders/2", 502)].map(|(path, status)| pb::RequestRecord {
+                method: "GET".into(),
+                host: "a".into(),
+                path: path.into(),
+                status,
+                ..Default::default()
+            });
+        assert_eq!(
+            summary(&records),
+            "COUNT   STATUS   REQUEST\n2       502      GET a/orders/*\n1       500      GET a/cart\n"
+        );
+    }
 }

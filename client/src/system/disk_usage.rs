@@ -220,29 +220,34 @@ pub(super) async fn run(daemon: &Daemon, flags: &DiskUsageFlags) -> anyhow::Resu
         if let Some(registry) = registry {
             print(&format!("Registry space usage: {}\n", decimal_size(registry.size)))?;
         }
+        print_history(daemon, true).await?;
         return Ok(Exit::Done);
     }
     let used_archives = archives.map_or(0, |it| it.total_size.saturating_sub(it.reclaimable));
     let rows = summary(&disk, used_archives).iter().chain(&registry).map(KindUsage::row).collect();
     print(&Listing { columns: &COLUMNS, rows, id_field: "Type" }.render(&format, false)?)?;
     if flags.format.is_none() {
-        print_history(daemon).await?;
+        print_history(daemon, false).await?;
     }
     Ok(Exit::Done)
 }
 
 /// Prints the size of the node's history, if it has one.
-async fn print_history(daemon: &Daemon) -> anyhow::Result<()> {
+async fn print_history(daemon: &Daemon, is_verbose: bool) -> anyhow::Result<()> {
     let info = daemon.local().info(skep_proto::pb::InfoRequest {}).await;
     let Some(usage) = info.ok().and_then(|info| info.into_inner().history).filter(|it| it.bytes > 0) else {
         return Ok(());
     };
     let oldest = if usage.oldest == 0 { String::new() } else { format!(", back to {:.10}", time_text(usage.oldest)) };
-    print(&format!(
-        "\nHistory of services: {} of at most {}{oldest}\n",
-        decimal_size(usage.bytes),
-        decimal_size(usage.bytes_max)
-    ))
+    let hours = usage.hours_that_fit().unwrap_or(u64::from(usage.days) * 24);
+    let time = if hours < 48 { format!("{hours} hours") } else { format!("{} days", hours / 24) };
+    let (used, room) = (decimal_size(usage.bytes), decimal_size(usage.bytes_max));
+    let mut text =
+        format!("\nHistory of services: {used} of at most {room}{oldest}; it keeps {time} at the present rate\n");
+    let mut services = Vec::from_iter(usage.daily_bytes.iter().filter(|_| is_verbose));
+    services.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));
+    text.extend(services.iter().map(|(name, bytes)| format!("  {name}: {} a day\n", decimal_size(**bytes))));
+    print(&text)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use skep_proto::model::autoscale::{QUIET_DEFAULT, parse_millis};
 use skep_proto::model::moment::millis;
 use skep_proto::model::route::ROUTES_LABEL;
-use skep_proto::model::stack::{SLEEP_LABEL, parse_sleep};
+use skep_proto::model::stack::{RECOVER_FORM, RECOVER_LABEL, SLEEP_LABEL, parse_recover_after, parse_sleep};
 use skep_proto::model::{API_SOCKET_LABEL, Cron};
 use skep_proto::pb;
 
@@ -54,8 +54,13 @@ pub(super) fn apply(
 
 impl Converter<'_> {
     /// Converts the key `x-skep` at the top of a file. Each service with a route gets the time for sleep.
-    pub(super) fn add_sleep_labels(&mut self, field: Field<'_>, services: &mut [pb::StackService]) -> Result<()> {
+    pub(super) fn add_stack_labels(
+        &mut self,
+        (root, field): (&Fields<'_>, Field<'_>),
+        services: &mut [pb::StackService],
+    ) -> Result<()> {
         let fields = field.fields()?;
+        add_recover_labels(root, fields.get("recover_after"), services)?;
         let sleep = fields.get("sleep");
         let time = sleep.parsed("a time of at least a second, such as 15m", parse_sleep)?;
         super::confine::add_labels(&fields, services)?;
@@ -73,6 +78,24 @@ impl Converter<'_> {
         }
         Ok(())
     }
+}
+
+/// Gives each service the time of `recover_after`. The managers know which of them have data.
+fn add_recover_labels(root: &Fields<'_>, field: Field<'_>, services: &mut [pb::StackService]) -> Result<()> {
+    if field.parsed(RECOVER_FORM, parse_recover_after)?.is_none() {
+        return Ok(());
+    }
+    for (_, service) in root.get("services").entries()? {
+        let service = service.fields()?;
+        let rule = service.get("x-skep").fields()?.get("on_disconnect");
+        if rule.is_set() && rule.text()? == "keep" && service.get("volumes").is_set() {
+            return Err(rule.error("would let two tasks write after a recovery; remove it, or \"recover_after\""));
+        }
+    }
+    for spec in services.iter_mut().filter_map(|service| service.spec.as_mut()) {
+        spec.labels.insert(RECOVER_LABEL.to_owned(), field.text()?);
+    }
+    Ok(())
 }
 
 fn autoscale(field: Field<'_>) -> Result<Option<pb::Autoscale>> {

@@ -191,7 +191,7 @@ impl<'a> Converter<'a> {
         services.extend(jobs);
         self.add_backup_labels(&root, &mut services)?;
         self.add_cache_labels(&root, &mut services)?;
-        self.add_sleep_labels(sleep, &mut services)?;
+        self.add_stack_labels((&root, sleep), &mut services)?;
         Ok(pb::StackSpec { name: project.name.clone(), services, objects: self.used_objects()? })
     }
 

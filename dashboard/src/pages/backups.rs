@@ -13,15 +13,27 @@ const COLUMNS: [&str; 8] = ["Volume", "Node", "Target", "State", "Last snapshot"
 
 pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let (targets, volumes) = tokio::try_join!(view.backup_targets(), view.volume_backups())?;
+    let is_scheduled =
+        |it: &pb::ClusterVolume| volumes.iter().any(|own| own.volume == it.name && !own.repositories.is_empty());
+    let mut others = view.volumes().await.unwrap_or_default();
+    others.retain(|it| !it.users.is_empty() && !is_scheduled(it));
+    let unsaved = html! { @if !others.is_empty() { .banner { p { "Without snapshots: " (commas(others.iter().map(|it| &it.name))) } } } };
     if targets.is_empty() && volumes.is_empty() {
-        return Ok(WebPage::new("Backups", empty("no volume gets snapshots; begin with `skep backup-target add`")));
+        let advice = empty("no volume gets snapshots; add a second node, or run `skep backup-target add`");
+        return Ok(WebPage::new("Backups", html! { (advice) (unsaved) }));
     }
-    let all = volumes.iter().flat_map(|volume| volume.repositories.iter().map(move |status| (volume, status)));
-    let found = all.filter(|(volume, status)| view.query.matches(&[&volume.volume, &volume.node_name, &status.target]));
+    let mut all = Vec::from_iter(
+        volumes.iter().flat_map(|volume| volume.repositories.iter().map(move |status| (volume, status))),
+    );
+    all.sort_by_key(|(_, status)| state(status).0.rank());
+    let found = all
+        .into_iter()
+        .filter(|(volume, status)| view.query.matches(&[&volume.volume, &volume.node_name, &status.target]));
     let body = html! {
         (problems::list(problems::of_backups(&targets, &volumes)))
         (table(["Target", "Location", "State", "Swarm saved"], targets.iter().map(|it| target_row(it, &volumes))))
         h2 { "Volumes" }
+        (unsaved)
         (view.query.listing(COLUMNS, found, |(volume, status)| row(volume, status)))
     };
     Ok(WebPage::new("Backups", body))
@@ -53,21 +65,24 @@ fn target_row(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> [Marku
     [target.name.render(), target.location.render(), state.render(), time_or_never(copy.saved_at)]
 }
 
-fn row(volume: &pb::VolumeBackup, status: &pb::RepositoryStatus) -> [Markup; 8] {
-    let state = match status.saved_at {
+fn state(status: &pb::RepositoryStatus) -> Badge {
+    match status.saved_at {
         _ if !status.check_error.is_empty() => Badge(Tone::Bad, "Check failed"),
         _ if status.wanted_since == 0 => Badge(Tone::Idle, "Not scheduled"),
         _ if problems::is_overdue(status, now_ms()) => Badge(Tone::Bad, "Overdue"),
         _ if !status.error.is_empty() => Badge(Tone::Warning, "Failed"),
         0 => Badge(Tone::Busy, "Waiting"),
         _ => Badge(Tone::Good, "Saved"),
-    };
+    }
+}
+
+fn row(volume: &pb::VolumeBackup, status: &pb::RepositoryStatus) -> [Markup; 8] {
     let saved = Some(status).filter(|it| it.saved_at > 0);
     [
         volume.volume.render(),
         volume.node_name.render(),
         status.target.render(),
-        state.render(),
+        state(status).render(),
         time_or_never(status.saved_at),
         commas(saved.map(|it| size(it.size_bytes))),
         commas(saved.map(|it| format!("{} ms", it.pause_ms))),

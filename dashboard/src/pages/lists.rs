@@ -8,7 +8,7 @@ use skep_proto::pb::{self, AuditKind, ChangeAction, ChangeKind, ObjectKind};
 use tonic::Status;
 
 use super::backups::last_snapshot;
-use crate::html::{Badge, ROWS_MAX, Tone, commas, link, missing, shorten, size, table, time, url};
+use crate::html::{Badge, ROWS_MAX, Tone, clock, commas, link, missing, shorten, size, table, time, url};
 use crate::layout::WebPage;
 use crate::summary::{ServiceSummary, id_text, word};
 use crate::view::ClusterView;
@@ -18,7 +18,9 @@ const VOLUME_COLUMNS: [&str; 5] = ["Volume", "Node", "State", "Used by", "Last s
 pub(super) async fn volumes(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let volumes = view.volumes().await?;
     let backups = view.volume_backups().await.unwrap_or_default();
-    let found = volumes.iter().filter(|volume| view.query.matches(&[&volume.name, &volume.node_name, &volume.state]));
+    let found = volumes.iter().filter(|volume| {
+        view.query.matches(&[&volume.name, &volume.node_name, &volume.state, &volume.users.join(" ")])
+    });
     Ok(WebPage::new("Volumes", view.query.listing(VOLUME_COLUMNS, found, |volume| volume_row(volume, &backups))))
 }
 
@@ -169,7 +171,7 @@ pub(super) async fn events(view: &ClusterView<'_>) -> Result<WebPage, Status> {
             word(event.kind()).render(),
             word(event.action()).render(),
             shorten(&event.detail).render(),
-            time(event.at),
+            clock(event.at, true),
         ]
     });
     Ok(WebPage::new("Events", body))
@@ -178,7 +180,15 @@ pub(super) async fn events(view: &ClusterView<'_>) -> Result<WebPage, Status> {
 pub(super) async fn audit(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let records = view.audit().await?;
     let found = records.iter().rev().filter(|record| {
-        view.query.matches(&[&record.actor, &record.action, &record.object, &record.detail, &word(record.kind())])
+        view.query.matches(&[
+            &record.actor,
+            &record.action,
+            &record.object,
+            &record.detail,
+            &record.node,
+            &record.peer,
+            &word(record.kind()),
+        ])
     });
     let listing = view.query.listing(["Action", "Object", "Who", "Details", "Time"], found, |record| {
         let action =
@@ -187,7 +197,7 @@ pub(super) async fn audit(view: &ClusterView<'_>) -> Result<WebPage, Status> {
             html! { (record.actor) " " small { @if record.peer.is_empty() { (record.node) } @else { (record.peer) } } };
         let detail =
             html! { p { (shorten(&record.detail)) @if record.repeats > 0 { " (and " (record.repeats) " more)" } } };
-        [action, record.object.render(), who, detail, time(record.at)]
+        [action, record.object.render(), who, detail, clock(record.at, true)]
     });
     Ok(WebPage::new("Audit log", html! { (listing) p.muted { code { "skep audit" } " also finds older records." } }))
 }

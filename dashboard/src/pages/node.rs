@@ -52,8 +52,11 @@ pub(super) async fn show(view: &ClusterView<'_>, id: &str) -> Result<WebPage, St
     let tasks = task::section(view, pb::ListTasksRequest { nodes: vec![node.id.clone()], ..Default::default() }).await;
     let charts = super::timeline::machine_section(view, &node.id, node.name()).await;
     let disk = node.entry.disk.map(|disk| format!("{} of {} free", size(disk.available_bytes), size(disk.total_bytes)));
+    let data = view.bound_data(&node.id).await.unwrap_or_default();
+    let mut found = problems::of_node(&node, None);
+    found.extend(view.recoveries().await.iter().filter(|it| it.node_name == node.name()).map(problems::of_recovery));
     let body = html! {
-        (problems::list(problems::of_node(&node, None)))
+        (problems::list(found))
         (facts(&[
             ("Role", html! { span.role { (node.role()) } }),
             ("Availability", word(node.spec.availability()).render()),
@@ -61,6 +64,7 @@ pub(super) async fn show(view: &ClusterView<'_>, id: &str) -> Result<WebPage, St
             ("CPU", cpu(&node)),
             ("Memory", memory(&node)),
             ("Disk", commas(disk)),
+            ("Data", commas(&data)),
             ("Architecture", commas(node.description.platform.iter().map(|platform| &platform.architecture))),
             ("Version", node.description.engine_version.render()),
             ("Id", html! { code { (node.id) } }),

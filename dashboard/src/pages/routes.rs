@@ -22,11 +22,15 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
         return Ok(WebPage::new("Routes", empty("give a service a domain with `x-skep: {http: shop.example.com}`")));
     }
     let found = list.routes.iter().filter(|entry| {
-        view.query.matches(&[&entry.url, &entry.service])
+        view.query.matches(&[&entry.url, &entry.service, state(entry).1])
             || entry.certificates.iter().any(|it| view.query.matches(&[&it.host]))
     });
+    let nodes = view.nodes().await.unwrap_or_default();
+    let absent =
+        Vec::from_iter(nodes.iter().filter(|it| it.status.state() != pb::NodeState::Ready).map(|it| it.name()));
     let body = html! {
         (problems::list(problems::of_routes(&list, now_ms())))
+        @if !absent.is_empty() { .banner.warning { p { "The numbers lack the requests that entered at " (commas(&absent)) "." } } }
         (view.query.listing(COLUMNS, found, row))
         p.muted { "The numbers cover all routes of a service, since the edges have started. " code { "skep route logs" } " shows each request." }
     };

@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use maud::{Markup, Render, html};
-use skep_proto::model::history::{DAY_MS, MINUTE_MS, MS_NS};
+use skep_proto::model::history::{DAY_MS, MINUTE_MS, MS_NS, TAIL_MAX};
 use skep_proto::pb::history_client::HistoryClient;
 use skep_proto::pb::{self, TimelineKind};
 use tonic::{Response, Status, Streaming};
 
 use crate::chart::ReleaseMark;
 use crate::client::{UserChannel, explain, within};
-use crate::html::{Badge, ROWS_MAX, Tone, clock, empty, encode, now_ms, prose, shorten, table};
+use crate::colors;
+use crate::html::{Badge, ROWS_MAX, Tone, clock, empty, encode, now_ms, prose, shorten, table, url};
 use crate::layout::WebPage;
 use crate::past_chart::ChartRange;
 use crate::summary::task_name;
@@ -25,8 +26,11 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(30);
 const MACHINE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The page shows so many of the newest lines, and so many around each match.
-const LINES_MAX: u32 = 300;
-const CONTEXT_LINES: u32 = 15;
+const LINES_MAX: u32 = 1_000;
+const CONTEXT_LINES: u32 = 60;
+
+/// A task may write the traceback of a request this long after its response.
+const LOG_DELAY_MS: u64 = 500;
 
 /// Number of the newest events and releases that the page shows.
 const EVENTS_MAX: usize = 200;
@@ -52,7 +56,7 @@ fn time_in(text: &str, now: u64) -> Result<Option<u64>, Status> {
 
 /// Returns the address of the page with the selection of `query`, and another range.
 fn address(query: &PageQuery, since: &str, until: &str) -> String {
-    let context = if query.context { "true" } else { "" };
+    let [context, pattern] = [query.context, query.pattern].map(|is_set| if is_set { "true" } else { "" });
     let all = [
         ("of", &*query.of),
         ("node", &query.node),
@@ -60,6 +64,10 @@ fn address(query: &PageQuery, since: &str, until: &str) -> String {
         ("until", until),
         ("grep", &query.grep),
         ("context", context),
+        ("pattern", pattern),
+        ("status", &query.status),
+        ("path", &query.path),
+        ("task", &query.task),
     ];
     let set =
         all.iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| format!("{name}={}", encode(value)));
@@ -115,15 +123,12 @@ pub(super) async fn show(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let now = now_ms();
     let until = time_in(&wanted.until, now)?.unwrap_or(now);
     let since = time_in(&wanted.since, now)?.unwrap_or(until.saturating_sub(DAY_MS)).max(1);
-    if since >= until {
-        return Err(Status::invalid_argument(
-            "the range ends before it begins; go back, and choose an earlier beginning",
-        ));
-    }
+    // Whoever swaps the two ends means the time between them.
+    let (since, until) = (since.min(until), since.max(until).max(since.min(until) + 1));
     let refs = Vec::from_iter(Some(wanted.of.trim().to_owned()).filter(|name| !name.is_empty()));
     let query = pb::HistoryQuery { refs, node: wanted.node.trim().to_owned(), since, until, ..Default::default() };
     let body = if wanted.has_key { logs(view, &query).await } else { overview(view, &query).await };
-    Ok(WebPage { is_static: true, ..WebPage::new("Timeline", body) })
+    Ok(WebPage { is_static: view.outage.get().is_none(), ..WebPage::new("Timeline", body) })
 }
 
 fn client(view: &ClusterView<'_>) -> HistoryClient<UserChannel> {
@@ -146,6 +151,7 @@ async fn overview(view: &ClusterView<'_>, query: &pb::HistoryQuery) -> Markup {
         (toolbar(&view.query, &range, &choices))
         (warnings([&samples, &events]))
         (part(&samples, |page| charts(&range, page)))
+        @if !query.node.is_empty() { p.muted { "The charts count the requests that entered at this node. The table has those that its tasks got." } }
         @if events.is_ok() || samples.is_ok() {
             h2 { "Events" }
             (part(&events, |page| event_table(&page.events, &link)))
@@ -156,17 +162,18 @@ async fn overview(view: &ClusterView<'_>, query: &pb::HistoryQuery) -> Markup {
 
 /// Shows the failed requests and the lines.
 async fn logs(view: &ClusterView<'_>, query: &pb::HistoryQuery) -> Markup {
-    let newest = pb::HistoryQuery { tail: ROWS_MAX, ..query.clone() };
+    let (status, path) = (view.query.status.trim().to_owned(), view.query.path.trim().to_owned());
+    let newest = pb::HistoryQuery { tail: TAIL_MAX, status, path, ..query.clone() };
     let (requests, lines) = tokio::join!(
         whole(ANSWER_TIME_MAX, async { client(view).list_failed_requests(newest).await }),
         search(view, query)
     );
     html! {
         #logs {
-            h2 { "Failed and slow requests " small { "the newest " (ROWS_MAX) ", each with a link to the lines of its time" } }
+            h2 #requests { "Failed and slow requests " small { "each with a link to the lines of its task" } }
             (warnings([&requests, &lines]))
-            (part(&requests, |page| request_table(&view.query, &page.requests)))
-            h2 #lines { "Lines " small { "the newest " (LINES_MAX) } }
+            (part(&requests, |page| request_table(&view.query, (query.since, query.until), &page.requests)))
+            h2 #lines { "Lines " small { "the newest " (LINES_MAX) @if !view.query.task.is_empty() { " of one task" } } }
             (search_bar(&view.query))
             (part(&lines, line_list))
         }
@@ -185,7 +192,7 @@ fn part(page: &Result<pb::HistoryPage, Status>, show: impl Fn(&pb::HistoryPage) 
 /// Returns the lines of the selected stack, or else of the service with this name.
 async fn search(view: &ClusterView<'_>, query: &pb::HistoryQuery) -> Result<pb::HistoryPage, Status> {
     let around = if view.query.context { CONTEXT_LINES } else { 0 };
-    let pattern = view.query.grep.clone();
+    let pattern = if view.query.pattern { view.query.grep.clone() } else { regex::escape(&view.query.grep) };
     let query = pb::HistoryQuery {
         tail: LINES_MAX,
         pattern,
@@ -195,6 +202,10 @@ async fn search(view: &ClusterView<'_>, query: &pb::HistoryQuery) -> Result<pb::
         ..query.clone()
     };
     let mut client = client(view);
+    if !view.query.task.is_empty() {
+        let own = pb::HistoryQuery { refs: vec![view.query.task.clone()], node: String::new(), ..query };
+        return whole(ANSWER_TIME_MAX, client.list_past_lines(own)).await;
+    }
     // The audit log would record a refusal if a token named its service as a stack.
     let own = view.caller.rights.as_ref().map_or(&[][..], |rights| &rights.stacks);
     let mut of_stack = None;
@@ -239,7 +250,8 @@ fn toolbar(query: &PageQuery, range: &ChartRange<'_>, [names, nodes]: &[Vec<Stri
 fn search_bar(query: &PageQuery) -> Markup {
     html! {
         .row.toolbar {
-            input type="search" name="grep" form="selection" value=(query.grep) placeholder="Regular expression" aria-label="Search the lines";
+            input type="search" name="grep" form="selection" value=(query.grep) placeholder="Search the lines" aria-label="Search the lines";
+            label.row { input type="checkbox" name="pattern" form="selection" value="true" checked[query.pattern]; "Regular expression" }
             label.row { input type="checkbox" name="context" form="selection" value="true" checked[query.context]; "With the lines around each match" }
             button form="selection" formaction="/ui/timeline#lines" { "Search" }
         }
@@ -281,13 +293,14 @@ fn event_table(events: &[pb::TimelineEvent], link: &dyn Fn(u64, u64) -> String) 
     }
 }
 
-fn request_table(query: &PageQuery, requests: &[pb::FailedRequest]) -> Markup {
+fn request_table(query: &PageQuery, (since, until): (u64, u64), requests: &[pb::FailedRequest]) -> Markup {
     let row = |request: &pb::FailedRequest| {
         let record = request.record.clone().unwrap_or_default();
         let end = record.time_ns / MS_NS;
         let of = if query.of.is_empty() { record.service.clone() } else { query.of.clone() };
-        let (since, until) = (end.saturating_sub(record.duration_us / 1_000 + 2_000), end + 2_000);
-        let lines = address(&PageQuery { of, ..Default::default() }, &since.to_string(), &until.to_string()) + "#lines";
+        let (from, to) = (end.saturating_sub(record.duration_us / 1_000 + LOG_DELAY_MS), end + LOG_DELAY_MS);
+        let own = PageQuery { of, task: record.task.clone(), ..Default::default() };
+        let lines = address(&own, &from.to_string(), &to.to_string()) + "#lines";
         [
             html! { a href=(lines) { (clock(end, true)) } },
             record.status.render(),
@@ -295,12 +308,28 @@ fn request_table(query: &PageQuery, requests: &[pb::FailedRequest]) -> Markup {
             html! { (record.duration_us / 1_000) " ms" },
             record.service.render(),
             html! { @if request.revision != 0 { (request.revision) } },
+            html! { @if !record.task.is_empty() { a href=(url("tasks", &record.task)) { (format!("{:.8}", record.task)) } " " (request.task_node) } },
             record.node.render(),
             record.error.render(),
         ]
     };
-    let columns = ["Time", "Status", "Request", "Duration", "Service", "Revision", "Entered at", "Error"];
-    html! { .bounded { (table(columns, requests.iter().rev().map(row))) } }
+    let columns = ["Time", "Status", "Request", "Duration", "Service", "Revision", "Task", "Entered at", "Error"];
+    let errors = requests.iter().flat_map(|it| &it.record).filter(|it| it.status >= 500).count();
+    let page = |skip: u32| format!("{}&skip={skip}#requests", address(query, &since.to_string(), &until.to_string()));
+    let (shown, next) = (requests.iter().rev().skip(query.skip as usize), query.skip.saturating_add(ROWS_MAX));
+    html! {
+        .row.toolbar {
+            input name="status" form="selection" value=(query.status) placeholder="Status, such as 5xx" aria-label="Status";
+            input name="path" form="selection" value=(query.path) placeholder="Path" aria-label="Path";
+            button form="selection" formaction="/ui/timeline#requests" { "Filter" }
+            small.end { @if requests.len() >= TAIL_MAX as usize { "the newest " } (requests.len()) " requests, " (errors) " with 5xx" }
+        }
+        .bounded { (table(columns, shown.take(ROWS_MAX as usize).map(row))) }
+        .row {
+            @if query.skip > 0 { a.button href=(page(query.skip.saturating_sub(ROWS_MAX))) { "Newer" } }
+            @if requests.len() > next as usize { a.button.end href=(page(next)) { "Older" } }
+        }
+    }
 }
 
 fn line_list(page: &pb::HistoryPage) -> Markup {
@@ -310,7 +339,7 @@ fn line_list(page: &pb::HistoryPage) -> Markup {
                 @let source = page.sources.get(line.source as usize).cloned().unwrap_or_default();
                 div.context[line.is_context] {
                     span { (clock(line.time_ns / MS_NS, true)) " " (task_name(&source.service, source.slot)) "@" (source.node) " " }
-                    (shorten(&String::from_utf8_lossy(&line.data)))
+                    (colors::line(&shorten(&String::from_utf8_lossy(&line.data))))
                 }
             } } }
         }

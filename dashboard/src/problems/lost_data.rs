@@ -3,11 +3,11 @@
 use maud::html;
 use skep_common::kept_volume::KEPT_SERVICE_ID;
 use skep_proto::model::data::{ImageVolumeSource, is_path};
-use skep_proto::pb::{self, NodeState};
+use skep_proto::pb::{self, NodeState, RecoveryStage};
 
 use super::Finding;
 use crate::actions::PageAction;
-use crate::html::{Tone, duration, encode, quote};
+use crate::html::{Tone, duration, encode, quote, url};
 use crate::summary::{NodeSummary, id_text};
 use crate::view::ClusterView;
 
@@ -16,7 +16,7 @@ pub(super) fn offer_recovery(
     view: &ClusterView<'_>,
     found: &mut Vec<Finding>,
     node: &NodeSummary,
-    volumes: &[pb::VolumeBackup],
+    (volumes, notes): (&[pb::VolumeBackup], &[pb::RecoveryNote]),
 ) {
     let is_saved =
         |it: &&pb::VolumeBackup| it.protected_since > 0 && it.saved_at().is_some() && id_text(&it.node) == node.id;
@@ -28,16 +28,41 @@ pub(super) fn offer_recovery(
         return;
     };
     problem.reason += &format!("; it has the data in {}", names.join(", "));
-    problem.advice = format!(
-        "check the machine at {}; if it does not return soon, `skep node recover {}` starts its services elsewhere, on \
-         their last snapshots",
-        node.status.address,
-        quote(node.name())
-    );
-    problem.buttons = html! { (problem.buttons) (PageAction::Recover.button(view, &node.id)) };
+    let is_handled = |volume: &pb::VolumeBackup| {
+        let mut own = notes.iter().filter(|it| it.stack == volume.stack && it.node_name == node.name());
+        own.any(|it| matches!(it.stage(), RecoveryStage::Scheduled | RecoveryStage::Running))
+    };
+    if !volumes.iter().filter(is_saved).all(is_handled) {
+        problem.advice = format!(
+            "check the machine at {}; if it does not return soon, `skep node recover {}` starts its services \
+             elsewhere, on their last snapshots",
+            node.status.address,
+            quote(node.name())
+        );
+        problem.buttons = html! { (problem.buttons) (PageAction::Recover.button(view, &node.id)) };
+    }
     // These snapshots fail for the same reason.
     let prefixes: Vec<String> = volumes.iter().filter(is_saved).map(|it| format!("snapshot/{}/", it.name)).collect();
     found.retain(|it| !prefixes.iter().any(|prefix| it.id.starts_with(prefix)));
+}
+
+/// Returns the problem of a recovery that is ahead, under way, stuck, or just over.
+pub(crate) fn of_recovery(note: &pb::RecoveryNote) -> Finding {
+    let pb::RecoveryNote { stack, node_name: node, text, advice, .. } = note;
+    let subject = if stack.is_empty() { note.services.join(", ") } else { stack.clone() };
+    let (kind, tone, title) = match note.stage() {
+        RecoveryStage::Scheduled => {
+            ("recovery", Tone::Warning, format!("{subject} will be recovered from node {node}"))
+        }
+        RecoveryStage::Running => ("recovery", Tone::Warning, format!("{subject} is being recovered from node {node}")),
+        RecoveryStage::Held if node.is_empty() => {
+            ("unrecovered", Tone::Warning, format!("{subject} could not be recovered"))
+        }
+        RecoveryStage::Held => ("unrecovered", Tone::Bad, format!("{subject} is not recovered from node {node}")),
+        RecoveryStage::Done => ("recovered", Tone::Warning, format!("{subject} was recovered from node {node}")),
+    };
+    let page = if stack.is_empty() { "/ui/nodes".to_owned() } else { url("stacks", stack) };
+    Finding::new(format!("{kind}/{stack}/{node}"), tone, title, page).because(text, advice)
 }
 
 /// Returns the problem of a copy that its services gave up while its node was down.

@@ -28,6 +28,7 @@ use crate::view::{ClusterView, PageQuery, ReplyCache};
 pub(crate) use backups::is_overdue;
 pub(crate) use finding::{Finding, SHOWN_MAX, list};
 pub(crate) use follow::add_follower;
+pub(crate) use lost_data::of_recovery;
 pub(crate) use nodes::of_node;
 pub(crate) use routes::{failing_tone, of_routes};
 pub(crate) use services::{of_services, of_stack};
@@ -108,7 +109,9 @@ pub(crate) async fn of_swarm(
     if nodes.iter().any(|node| node.status.state() != pb::NodeState::Ready) {
         found.retain(|problem| !backups::follows_from_outage(problem));
     }
-    nodes.iter().for_each(|node| lost_data::offer_recovery(view, &mut found, node, &volumes));
+    let notes = view.recoveries().await;
+    nodes.iter().for_each(|node| lost_data::offer_recovery(view, &mut found, node, (&volumes, &notes)));
+    found.extend(notes.iter().map(of_recovery));
     Ok(found)
 }
 

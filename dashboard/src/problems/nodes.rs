@@ -52,7 +52,20 @@ pub(crate) fn of_node(node: &NodeSummary, ports: Option<&SwarmPorts>) -> Vec<Fin
         .chain(of_firewall(node))
         .chain(of_memory(node))
         .chain(disks)
+        .chain(of_history(node))
         .collect()
+}
+
+fn of_history(node: &NodeSummary) -> Option<Finding> {
+    let hours = Some(node.entry.history_hours).filter(|hours| *hours > 0)?;
+    let title = format!("Node {} keeps less than three days of logs", node.name());
+    let reason = format!("its history has room for about {}", duration(u64::from(hours) * 3_600_000));
+    let advice = "`skep system df -v` on it names the services that log most; let them log less, or raise `history-size` in \
+                  /etc/skep/daemon.yaml and run `systemctl restart skep`";
+    Some(
+        Finding::new(format!("node/{}/history", node.id), Tone::Warning, title, url("nodes", &node.id))
+            .because(&reason, advice),
+    )
 }
 
 /// Returns the addresses and ports of a swarm, unless their rules are too long for an advice.

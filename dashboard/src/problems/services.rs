@@ -173,13 +173,24 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
     problem = problem.with_undo(service.symptom(SymptomKind::Crashes).map_or("", |it| &it.undo));
     problem.buttons = html! {
         (last_logs(cause))
-        @if waits_for_data {
-            (PageAction::UseCopy.button(view, name)) (PageAction::StartEmpty.button(view, name))
-        }
+        @if waits_for_data { (data_buttons(view, name, &progress).await) }
         @if service.is_paused() { (PageAction::Resume.button(view, name)) (PageAction::Abort.button(view, name)) }
         @if service.job.is_some() && problem.tone == Tone::Bad { (PageAction::Run.button(view, name)) }
     };
     Some(problem)
+}
+
+/// Offers the ways out that the managers name for a service that waits for its data.
+async fn data_buttons(view: &ClusterView<'_>, name: &str, progress: &pb::ServiceProgress) -> Markup {
+    let offers = |command: &str| progress.slots.iter().any(|slot| slot.error.contains(command));
+    let nodes = view.nodes().await.unwrap_or_default();
+    html! {
+        @for node in nodes.iter().filter(|node| offers(&format!("`skep node recover {}`", node.name()))) {
+            (PageAction::Recover.button(view, &node.id))
+        }
+        @if offers("`skep service use-copy") { (PageAction::UseCopy.button(view, name)) }
+        (PageAction::StartEmpty.button(view, name))
+    }
 }
 
 /// Returns whether a task has no node while its predecessor is stopping, which may have the port or the room.

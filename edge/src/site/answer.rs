@@ -152,8 +152,11 @@ impl Sites {
         let uri = parts.uri.clone();
         let path = uri.path();
         let challenge = path.strip_prefix(CHALLENGE_PATH).and_then(|token| table.challenges.get(token));
-        if let Some(fixed) = challenge.map(String::as_str).or((path == PING_PATH).then_some("ok")) {
-            let response = pages::text(StatusCode::OK, fixed.to_owned());
+        let ping =
+            if table.is_isolated { (StatusCode::SERVICE_UNAVAILABLE, "cut off") } else { (StatusCode::OK, "ok") };
+        let fixed = challenge.map(|text| (StatusCode::OK, text.as_str())).or((path == PING_PATH).then_some(ping));
+        if let Some((status, text)) = fixed {
+            let response = pages::text(status, text.to_owned());
             return ControlFlow::Break(SiteResponse { response, ..SiteResponse::default() });
         }
         let method = parts.method.clone();

@@ -10,7 +10,7 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 use skep_common::terminal::escape_line;
 
-use super::tally::{HANG_TIME, RouteTally};
+use super::tally::{HANG_TIME, RouteTally, SLOW};
 use crate::refusal::EdgeRefusal;
 use crate::tls::{canonical_host, wildcard_of};
 use crate::upstream::{DeliveryTrace, Visit};
@@ -33,10 +33,7 @@ const STREAM_TIME: Duration = Duration::from_secs(10);
 /// A crawler has one of these words in its user agent.
 const CRAWLER_WORDS: [&str; 3] = ["bot", "crawl", "spider"];
 
-/// A response that begins later counts as slow.
-const SLOW: Duration = Duration::from_secs(1);
-
-/// So many failed and slow requests of a service wait for the daemon. Further ones are only counted.
+/// So many server errors of a service wait for the daemon, and so many other requests. Further ones are only counted.
 const FAILED_MAX: usize = 600;
 
 #[derive(Default)]
@@ -51,6 +48,8 @@ struct JournalState {
     open_requests: usize,
     /// The failed and slow requests, which successes must not displace, and the number of further ones.
     failed: (VecDeque<(SystemTime, Duration, RequestFacts)>, u64),
+    /// Number of the server errors among them.
+    server_errors: usize,
 }
 
 #[derive(Clone)]
@@ -102,7 +101,11 @@ impl ServiceJournal {
 
     /// Removes the failed and slow requests, and returns them with the number of those that had no room.
     pub(super) fn take_failed(&self, service: &str) -> (Vec<NotedRecord>, u64) {
-        let (records, lost) = std::mem::take(&mut self.0.lock().failed);
+        let (records, lost) = {
+            let mut state = self.0.lock();
+            state.server_errors = 0;
+            std::mem::take(&mut state.failed)
+        };
         (records.into_iter().map(|(time, duration, facts)| facts.record(service, time, duration)).collect(), lost)
     }
 
@@ -229,12 +232,15 @@ impl JournalEntry {
             return;
         }
         let latency = self.start.elapsed();
-        self.is_failed_or_slow = status >= CLIENT_LEFT || latency > SLOW;
-        let seconds = latency.as_secs_f64();
+        let answered = self.tallied.as_ref().filter(|_| self.facts.task.is_some() && status < CLIENT_LEFT);
+        let is_usual = answered.is_some_and(|it| it.tally.is_usual_wait(self.facts.path(), latency));
+        self.is_failed_or_slow = status >= CLIENT_LEFT || (latency > SLOW && !is_usual);
+        let bucket = LATENCY_BOUNDS.partition_point(|bound| *bound < latency.as_secs_f64());
         let counters = &mut self.journal.0.lock().counters;
         counters.responses[usize::from(status / 100).clamp(1, 5) - 1] += 1;
         counters.failures += u64::from(status >= 500 && self.facts.refusal.is_some());
-        counters.latency_buckets[LATENCY_BOUNDS.partition_point(|bound| *bound < seconds)] += 1;
+        counters.latency_buckets[bucket] += 1;
+        counters.usual_waits[bucket] += u64::from(is_usual);
         counters.latency_sum += latency;
     }
 }
@@ -252,7 +258,10 @@ impl Drop for JournalEntry {
             RequestFacts { line: std::mem::take(&mut self.facts.line), task: self.facts.task.take(), ..self.facts };
         let mut state = self.journal.0.lock();
         state.open_requests -= 1;
-        if self.is_failed_or_slow && state.failed.0.len() < FAILED_MAX.min(state.capacity) {
+        let is_server_error = facts.status >= Some(500);
+        let alike = if is_server_error { state.server_errors } else { state.failed.0.len() - state.server_errors };
+        if self.is_failed_or_slow && alike < FAILED_MAX.min(state.capacity) {
+            state.server_errors += usize::from(is_server_error);
             state.failed.0.push_back((SystemTime::now(), self.start.elapsed(), facts.clone()));
         } else {
             state.failed.1 += u64::from(self.is_failed_or_slow);

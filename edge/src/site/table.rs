@@ -26,6 +26,7 @@ pub(super) struct SiteTable {
     /// The answers for HTTP-01, by token.
     pub(super) challenges: HashMap<String, String>,
     pub(super) proxies: FrontProxies,
+    pub(super) is_isolated: bool,
     /// The maintenance pages, by the host of a route.
     pauses: HashMap<String, Arc<PausePage>>,
     pub(super) journals: HashMap<String, Arc<ServiceJournal>>,
@@ -79,7 +80,7 @@ impl SiteTable {
         directory: &UpstreamDirectory,
         problems: &mut Vec<EdgeError>,
     ) -> Self {
-        let mut table = Self::default();
+        let mut table = Self { is_isolated: options.is_isolated, ..Self::default() };
         table.unrouted = table.journal("", self);
         match FrontProxies::new(config, options) {
             Ok(proxies) => table.proxies = proxies,

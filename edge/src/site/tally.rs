@@ -22,6 +22,16 @@ const SLOW_TIME_MIN: Duration = Duration::from_secs(60);
 /// The path with the oldest slow answer makes room for a further one.
 const SLOW_PATHS_MAX: usize = 64;
 
+/// A response that begins later counts as slow.
+pub(super) const SLOW: Duration = Duration::from_secs(1);
+
+/// Beyond so many requests, one quick answer in [`SAMPLE`] stands for the others, because a pattern costs time.
+const COUNTED_MAX: u64 = 1_024;
+const SAMPLE: u64 = 16;
+
+/// The habits of further paths are not known.
+const HABITS_MAX: usize = 256;
+
 /// Further requests that hang are not listed.
 const HANGING_MAX: usize = 100;
 
@@ -34,6 +44,8 @@ struct TallyState {
     counts: RouteCounts,
     /// The patterns of the slow paths, each with the time of its last slow answer, and the quick ones since.
     slow_paths: BTreeMap<String, (Duration, u8)>,
+    /// The numbers of quick and of slow answers of each pattern.
+    habits: BTreeMap<String, [u64; 2]>,
     hanging: BTreeMap<u64, NotedRecord>,
     last_key: u64,
 }
@@ -71,6 +83,22 @@ impl RouteTally {
         }
     }
 
+    /// Learns how long a path takes. Returns whether this answer is slow, as most of its path have been.
+    pub(super) fn is_usual_wait(&self, path: &str, latency: Duration) -> bool {
+        let (state, is_slow) = (&mut *self.0.lock(), latency > SLOW);
+        let weight = if is_slow || state.counts.requests <= COUNTED_MAX { 1 } else { SAMPLE };
+        if !state.counts.requests.is_multiple_of(weight) {
+            return false;
+        }
+        let pattern = path_pattern(path);
+        if state.habits.len() >= HABITS_MAX && !state.habits.contains_key(&pattern) {
+            return false;
+        }
+        let counts = state.habits.entry(pattern).or_default();
+        counts[usize::from(is_slow)] += weight;
+        is_slow && counts[1] > counts[0].max(2)
+    }
+
     /// Returns whether a request hangs whose task has been silent for this time.
     pub(super) fn hangs(&self, path: &str, silence: Duration) -> bool {
         silence >= HANG_TIME && !self.0.lock().slow_paths.contains_key(&path_pattern(path))
@@ -100,6 +128,14 @@ impl Drop for HangingRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wait_is_usual_only_on_a_path_that_was_not_quick() {
+        let tally = RouteTally::default();
+        (0..100).for_each(|_| assert!(!tally.is_usual_wait("/cart", SLOW / 2)));
+        let usual = |path| (0..50).filter(|_| tally.is_usual_wait(path, 3 * SLOW)).count();
+        assert_eq!([usual("/poll/1"), usual("/poll/2"), usual("/cart")], [48, 50, 0]);
+    }
 
     #[test]
     fn request_hangs_only_on_a_path_that_is_usually_quick() {

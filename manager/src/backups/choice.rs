@@ -20,8 +20,11 @@ pub(super) fn short_id(id: &str) -> &str {
 /// Returns whether a caller with these stacks may see a record. No stacks means all. A record that only
 /// says that a volume gets no snapshots is hidden.
 pub(super) fn is_visible(stacks: &[String], record: &pb::VolumeBackup) -> bool {
-    (record.lost_copy.is_some() || !super::retention::only_excludes(record))
-        && (stacks.is_empty() || stacks.iter().any(|stack| stack.eq_ignore_ascii_case(&record.stack)))
+    (record.lost_copy.is_some() || !super::retention::only_excludes(record)) && is_among(stacks, &record.stack)
+}
+
+pub(super) fn is_among(stacks: &[String], stack: &str) -> bool {
+    stacks.is_empty() || stacks.iter().any(|it| it.eq_ignore_ascii_case(stack))
 }
 
 /// Returns the records that a selector means, among those of some stacks.

@@ -9,7 +9,7 @@ use skep_proto::model::cache::{cache_label, is_cache};
 use skep_proto::model::data::{ImageVolumeSource, image_volume_path, is_path, is_shared_filesystem, source_text};
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::mount::VolumeOptions;
-use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
+use skep_proto::model::stack::{NAMESPACE_LABEL, recover_after, stack_of};
 use skep_proto::model::{
     DataKind, Moment, MountKind, NodeId, Service, ServiceId, ServiceSpec, Slot, Task, TaskState, UpdateState,
 };
@@ -44,7 +44,11 @@ pub(super) struct CoveredCopy<'a> {
 
 /// Returns the policy of a mount. An invalid label is from an earlier version, and counts as none.
 pub(super) fn policy_at(spec: &ServiceSpec, path: &str) -> BackupPolicy {
-    policy_text(&spec.labels, path).parse().unwrap_or_default()
+    let mut policy: BackupPolicy = policy_text(&spec.labels, path).parse().unwrap_or_default();
+    if policy.schedule.is_none() && recover_after(&spec.labels).is_some() {
+        policy.schedule = "@every 1m".parse().ok();
+    }
+    policy
 }
 
 fn volume_at<'a>(spec: &'a ServiceSpec, path: &str) -> Option<&'a VolumeOptions> {
@@ -60,7 +64,7 @@ fn is_plain_volume(spec: &ServiceSpec, source: &str, path: &str) -> bool {
 }
 
 /// Returns whether a written mount is of a kind that gets snapshots.
-fn is_coverable(state: &State, spec: &ServiceSpec, source: &str, path: &str) -> bool {
+pub(super) fn is_coverable(state: &State, spec: &ServiceSpec, source: &str, path: &str) -> bool {
     if is_path(source) {
         return host_paths::is_data(state, spec, source, path);
     }

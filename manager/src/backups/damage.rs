@@ -16,7 +16,9 @@ use crate::store::{Change, State};
 pub(super) fn for_node(state: &State, job: &pb::BackupJob) -> pb::BackupJob {
     let mut sent = job.clone();
     for volume in &mut sent.volumes {
-        volume.accepts_loss = job.kind() == BackupJobKind::Restore && !replaces_files(state, job.node_id(), volume);
+        volume.accepts_loss = job.kind() == BackupJobKind::Restore
+            && job.attempt().is_none()
+            && !replaces_files(state, job.node_id(), volume);
         let record = state.volume_backup(&volume.backup);
         for place in &mut volume.repositories {
             place.status = record.and_then(|it| it.status(place.target_name())).cloned();

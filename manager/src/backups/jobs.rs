@@ -64,7 +64,8 @@ pub(super) fn advance(state: &State, now: Moment, silent: &BTreeSet<String>) -> 
     let mut steps = Vec::new();
     for job in jobs {
         let kept = if job.kind() == Kind::Restore { RESTORE_KEPT } else { ENDED_KEPT };
-        let is_expired = job.has_ended() && Duration::from_millis(now.0.abs_diff(job.ended_at)) > kept;
+        let is_old = job.has_ended() && Duration::from_millis(now.0.abs_diff(job.ended_at)) > kept;
+        let is_expired = is_old && !super::unattended::is_veto(state, job);
         let gives_way = job.is_scheduled && (job.epoch != epoch(state) || backups(job).any(|it| urgent.contains(it)));
         if is_expired || gives_way {
             steps.push(vec![Change::remove_backup(Record::Job(job.clone()))]);

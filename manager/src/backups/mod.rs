@@ -12,6 +12,7 @@
 //!   installation on, it only goes forward, like a move (`volumes/handover.rs`).
 //! - **A lost node.** `recovery.rs` plans the restores of all its data. A copy that its services give up while
 //!   its node is down gets a record of its own, and a snapshot if the node returns (`lost_copies.rs`).
+//!   `unattended.rs` decides when the leader begins a recovery without a user.
 //! - **Undo.** A removal, a restore in place and an awaited job first get a snapshot (`safety.rs`). The record
 //!   stores the retention, so a lost label does not shorten it (`retention.rs`).
 //! - **Crash and leader change.** Each step follows from the stored state. A node continues its jobs
@@ -34,6 +35,7 @@ mod lost_copies;
 mod own_storage;
 mod rebind;
 mod recovery;
+mod recovery_notes;
 mod removal;
 mod restore;
 mod restored;
@@ -46,6 +48,7 @@ mod sources;
 mod targets;
 #[cfg(test)]
 pub(crate) mod tests;
+mod unattended;
 
 pub(crate) use coverage::plan_notices;
 pub use holders::{former_holders, state_holder, state_lacks_holder};
@@ -58,6 +61,7 @@ pub use run::check_period;
 pub(crate) use run::run;
 pub(crate) use safety::before_jobs_of;
 pub(crate) use service::{BackupService, snapshot_before_removal};
+pub(crate) use unattended::{MANAGERS_MIN, recovery_outlook};
 
 use crate::store::ProposeError;
 

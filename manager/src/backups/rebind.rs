@@ -81,13 +81,23 @@ pub(super) fn stopping(state: &State, job: &pb::BackupJob) -> pb::BackupJob {
 /// Returns the changes of the next step that does not depend on a report of the job's node.
 pub(super) fn advance(state: &State, job: &pb::BackupJob, now: Moment) -> Vec<Change> {
     match job.phase() {
-        Phase::Stopping => match moving_volume(state, job) {
+        Phase::Stopping => match moving_volume(state, job).or_else(|| partner_error(state, job)) {
             Some(error) => ended(state, pb::BackupJob { error, ..job.clone() }, now),
+            None if partners(state, job).any(|it| it.phase() < Phase::Stopping) => Vec::new(),
             None => stop_users(state, job, now),
         },
         Phase::Binding => commit(state, job, now).unwrap_or_default(),
         _ => Vec::new(),
     }
+}
+
+/// Returns the jobs that the leader has begun together with this one.
+fn partners<'a>(state: &'a State, job: &'a pb::BackupJob) -> impl Iterator<Item = &'a pb::BackupJob> {
+    state.backup_jobs().filter(|it| job.attempt().is_some() && it.attempt() == job.attempt())
+}
+
+fn partner_error(state: &State, job: &pb::BackupJob) -> Option<String> {
+    partners(state, job).find(|it| it.phase() == Phase::Failed).map(|it| it.error.clone())
 }
 
 /// Returns the changes that store why the node cannot finish an installation, if that is news.

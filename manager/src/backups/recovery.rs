@@ -2,9 +2,10 @@
 //! that cannot return.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use skep_proto::model::data::source_text;
-use skep_proto::model::{Moment, NodeId, NodeState, Seed, ServiceId, Slot, Task, TaskState, TaskStatus};
+use skep_proto::model::{Moment, Node, NodeId, NodeState, Seed, ServiceId, Slot, Task, TaskState, TaskStatus};
 use skep_proto::pb;
 
 use super::SnapshotError;
@@ -13,7 +14,7 @@ use super::losses::is_empty;
 use super::rebind::{data_id, is_dispensable, left_behind, rebound};
 use super::restore::RestoreDraft;
 use crate::data::rebind::rebind;
-use crate::requests::single_writer::count_single_writers;
+use crate::feature;
 use crate::requests::{FreeDisks, lookup};
 use crate::store::{Change, DataClaim, ObservedStatus, State};
 
@@ -22,6 +23,8 @@ use crate::store::{Change, DataClaim, ObservedStatus, State};
 pub(super) struct LostNode {
     name: String,
     ids: BTreeSet<NodeId>,
+    /// The only stack that counts, if the leader recovers it by itself.
+    stack: Option<String>,
 }
 
 /// A slot that had no files on the lost node.
@@ -33,6 +36,12 @@ pub(super) struct EmptySlot {
     partner: Option<NodeId>,
 }
 
+/// Returns the time without contact after which those of these tasks that stop themselves have all done so.
+pub(super) fn longest_fence<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>) -> Option<Duration> {
+    let running = tasks.filter(|task| task.holds_resources());
+    running.filter_map(|task| state.service(task.service)?.revision_of(task)?.task.fence()).max()
+}
+
 impl LostNode {
     /// Finds a lost node by its name or id. A machine with the same name may have taken its place.
     pub(super) fn find(state: &State, word: &str) -> Result<Self, SnapshotError> {
@@ -40,7 +49,7 @@ impl LostNode {
         let ids: BTreeSet<NodeId> = state.claims().nodes_named(word).filter(is_lost).collect();
         let is_replaced = lookup::node(state, word).is_ok_and(|node| !is_lost(&node.id));
         if ids.iter().any(|id| !is_replaced || !state.claims_needed_on(*id).is_empty()) {
-            return Ok(Self { name: word.to_owned(), ids });
+            return Ok(Self { name: word.to_owned(), ids, stack: None });
         }
         let node = lookup::node(state, word).map_err(|error| SnapshotError::Missing(error.to_string()))?;
         let name = node.description.hostname.clone();
@@ -50,17 +59,50 @@ impl LostNode {
                  its data without a loss"
             )));
         }
-        Ok(Self { name, ids: [node.id].into() })
+        Ok(Self { name, ids: [node.id].into(), stack: None })
     }
 
-    /// Returns the claims of the slots that wait for this node.
-    fn claims<'a>(&self, state: &'a State) -> Vec<&'a DataClaim> {
-        self.ids.iter().flat_map(|id| state.claims_needed_on(*id)).collect()
+    pub(super) fn of_stack(node: &Node, stack: &str) -> Self {
+        Self { name: node.description.hostname.clone(), ids: [node.id].into(), stack: Some(stack.to_owned()) }
+    }
+
+    /// Returns the claims of the slots that wait for this node. A stack runs without its global tasks there, and
+    /// without one member of a cluster.
+    pub(super) fn claims<'a>(&self, state: &'a State) -> Vec<&'a DataClaim> {
+        let is_needed = |it: &DataClaim| matches!(it.slot, Slot::Replica(_)) && !state.is_member(it);
+        let all = self.ids.iter().flat_map(|id| state.claims_needed_on(*id));
+        all.filter(|it| self.stack.as_ref().is_none_or(|stack| it.stack == *stack && is_needed(it))).collect()
+    }
+
+    /// Returns the mark for the restores that recover this node.
+    fn cause(&self, state: &State, seed: &mut Seed) -> Option<pb::RecoveryCause> {
+        let node = self.ids.iter().find_map(|id| state.node(*id));
+        (state.feature_level() >= feature::SAFE_DEFAULTS).then(|| pb::RecoveryCause {
+            node_id: node.map(|it| it.id.to_string()).unwrap_or_default(),
+            node_name: self.name.clone(),
+            lost_at: node
+                .map(|it| it.status.since)
+                .or(self.claims(state).first().map(|it| it.lost_at))
+                .map_or(0, |it| it.0),
+            attempt: self.stack.as_ref().map(|_| format!("{:016x}", seed.draw() >> 64)).unwrap_or_default(),
+        })
+    }
+
+    /// Says how long the replacements of single writers still wait.
+    fn fence_notice(&self, state: &State, now: Moment) -> Option<String> {
+        let nodes = self.ids.iter().filter_map(|id| state.node(*id));
+        let end =
+            nodes.filter_map(|node| Some(node.status.since + longest_fence(state, state.tasks_on(node.id))?)).max()?;
+        Some(format!(
+            "a task with `on_disconnect` may still run on node {}, so its replacement waits for about {}s more",
+            self.name,
+            end.since(now).as_secs().max(1)
+        ))
     }
 
     /// Returns the tasks that may still write a database on shared storage.
     fn shared_databases<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a Task> {
-        let tasks = self.ids.iter().flat_map(|id| state.tasks_on(*id));
+        let tasks = self.ids.iter().filter(|_| self.stack.is_none()).flat_map(|id| state.tasks_on(*id));
         tasks.filter(|task| task.holds_resources() && state.writes_shared_database(task))
     }
 
@@ -76,6 +118,7 @@ impl LostNode {
     pub(super) fn records(&self, state: &State) -> Vec<String> {
         let written = self.claims(state).into_iter().filter_map(|claim| claim.mark.id);
         let read = covered(state).into_values().filter(|it| it.claims.is_empty() && self.ids.contains(&it.claim.node));
+        let read = read.filter(|it| self.stack.as_ref().is_none_or(|stack| it.claim.stack == *stack));
         let records = written.chain(read.map(|it| it.id)).filter_map(|id| state.backup_of_data(id));
         records
             .filter(|it| it.saved_at().is_some())
@@ -117,13 +160,9 @@ impl RecoveryDraft<'_> {
             plan.notices.push(format!("service {name} starts on another node, with its files on shared storage"));
             plan.services.push(name.to_string());
         }
-        if self.node.ids.iter().map(|id| count_single_writers(self.state, *id)).sum::<usize>() > released.len() {
-            plan.notices.push(format!(
-                "a task with `on_disconnect` may still run on node {0}, and its replacement waits; if the machine is off, \
-                 run `skep node rm --force {0}`",
-                self.node.name
-            ));
-        }
+        plan.notices.extend(self.node.fence_notice(self.state, self.now));
+        let cause = self.node.cause(self.state, &mut seed);
+        plan.jobs.iter_mut().filter(|job| job.version == 0).for_each(|job| job.recovery.clone_from(&cause));
         (plan, empty)
     }
 
@@ -160,7 +199,8 @@ impl RecoveryDraft<'_> {
         for ((name, slot), claims) in slots {
             let (Some(service), Slot::Replica(number)) = (state.service_by_name(name), slot) else { continue };
             let name = &service.spec.name;
-            if let Some(claim) = claims.iter().find(|it| !is_empty(it)) {
+            let may_lose = |it: &DataClaim| self.node.stack.is_some() && it.is_filled() && is_dispensable(state, it);
+            if let Some(claim) = claims.iter().find(|it| !is_empty(it) && !may_lose(it)) {
                 told.extend(claims.iter().map(|it| data_id(it)));
                 let failure =
                     claims.iter().find_map(|it| failures.get(&data_id(it)).map(|reason| (it, reason.as_str())));
@@ -231,6 +271,10 @@ impl EmptySlot {
         };
         let node = self.partner.and_then(|id| state.node(id)).map(AsRef::as_ref);
         let service = state.service(self.service).ok_or("it was removed")?;
-        rebind(state, service, &request, node).map(|(changes, _)| changes)
+        let (mut changes, _) = rebind(state, service, &request, node)?;
+        if let Some(Change::SetDataClaims(claims)) = changes.first() {
+            changes.extend(super::records_for_claims(state, claims));
+        }
+        Ok(changes)
     }
 }

@@ -14,6 +14,9 @@ use crate::store::{Change, State};
 /// A removal needs this many characters of an id, so that a slip finds no other snapshot.
 const ID_CHARS_MIN: usize = 8;
 
+/// The error of a restore that a user has ended.
+pub(super) const CANCELLED: &str = "a user has cancelled the restore";
+
 /// Returns one job for each repository with one of these snapshots.
 pub(super) fn removal_jobs(
     state: &State,
@@ -57,7 +60,7 @@ pub(super) fn cancellation(state: &State, names: &[String], now: Moment) -> Resu
     let mut changes = Vec::new();
     for job in state.backup_jobs().filter(|it| it.kind() == BackupJobKind::Restore) {
         if job.phase() < BackupJobPhase::Installing && job.volumes.iter().any(|it| names.contains(&it.backup)) {
-            let error = "a user has cancelled the restore".to_owned();
+            let error = CANCELLED.to_owned();
             changes.extend(ended(state, pb::BackupJob { error, notices: Vec::new(), ..job.clone() }, now));
         }
     }

@@ -6,7 +6,7 @@ use skep_proto::chain::chain;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{automatic, jobs, schedule};
+use super::{BackupService, automatic, jobs, schedule};
 use crate::store::{ProposeError, Store, Transaction};
 use crate::sys;
 
@@ -31,7 +31,14 @@ pub fn check_period() -> Duration {
 
 /// Runs the loop until this manager loses leadership or `stop` is cancelled.
 pub(crate) async fn run(store: Store, stop: CancellationToken) {
-    stop.run_until_cancelled(advance_backups(&store)).await;
+    // A recovery reads the targets, which must not delay the rounds.
+    let service = BackupService::new(store.clone(), stop.clone());
+    tokio::select! {
+        biased;
+        () = stop.cancelled() => {}
+        () = advance_backups(&store) => {}
+        () = service.watch_lost_nodes() => {}
+    }
 }
 
 async fn advance_backups(store: &Store) {

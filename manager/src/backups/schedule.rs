@@ -187,7 +187,12 @@ fn is_due(status: &pb::RepositoryStatus, policy: &BackupPolicy, now: Moment) -> 
 
 /// Returns the time at which a repository has missed two runs.
 pub(super) fn overdue_at(status: &pb::RepositoryStatus, policy: &BackupPolicy) -> Moment {
-    policy.next_after(policy.next_after(Moment(status.saved_at.max(status.wanted_since)))) + OVERDUE_GRACE
+    overdue_after(Moment(status.saved_at.max(status.wanted_since)), policy)
+}
+
+/// Returns the time at which two runs after a snapshot are missed.
+pub(super) fn overdue_after(saved: Moment, policy: &BackupPolicy) -> Moment {
+    policy.next_after(policy.next_after(saved)) + OVERDUE_GRACE
 }
 
 /// Returns the job for a group that is not empty. The job has an error if no node can do it.

@@ -4,6 +4,7 @@ mod automatic;
 mod damage;
 mod handover;
 mod recovery;
+mod unattended;
 mod undo;
 
 use std::collections::BTreeSet;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_proto::model::{Moment, NODE_LEFT, Node, NodeDescription, NodeId, NodeState, NodeStatus};
+use skep_proto::model::{DAEMON_LOST, Moment, NODE_LEFT, Node, NodeDescription, NodeId, NodeState, NodeStatus};
 use skep_proto::pb;
 
 use super::absence::{self, Absences, DAEMON_AWAY};
@@ -279,7 +279,7 @@ impl NodeMonitor {
     fn expired(&mut self, state: &State, node: NodeId, heard: Moment, grace: Duration) -> Vec<MonitorEffect> {
         let message = match self.last_state(state, node) {
             _ if self.absences.is_overdue(node) => {
-                format!("its daemon has been away for more than {}", seconds(absence::daemon_grace(state)))
+                format!("{DAEMON_LOST} {}", seconds(absence::daemon_grace(state)))
             }
             Some(NodeState::Disconnected) if self.absences.heard(node).is_none() => STOPPED.to_owned(),
             _ => format!("no heartbeat for {}", seconds(grace)),

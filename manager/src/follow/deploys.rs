@@ -7,6 +7,7 @@ use skep_image_reference::ImageReference;
 use skep_proto::model::backup_policy::POLICY_LABEL;
 use skep_proto::model::confine::CONFINE_LABEL;
 use skep_proto::model::follow::{TOKEN_PREFIX, follow_command};
+use skep_proto::model::stack::RECOVER_LABEL;
 use skep_proto::model::{Moment, Seed};
 use skep_proto::pb::{self, FollowState, StackOrigin};
 
@@ -70,7 +71,7 @@ pub(crate) fn restrict(state: &State, author: &str, request: &mut pb::DeployStac
     request.prune_services = Vec::from_iter(services_in_files(state, &stack.name));
     for spec in stack.services.iter_mut().flat_map(|service| &mut service.spec) {
         if follower.makes_previews() {
-            spec.labels.retain(|key, _| !key.starts_with(POLICY_LABEL));
+            spec.labels.retain(|key, _| !key.starts_with(POLICY_LABEL) && key != RECOVER_LABEL);
             spec.labels.insert(POLICY_LABEL.to_owned(), false.to_string());
             spec.labels.insert(PREVIEW_LABEL.to_owned(), follower.name.clone());
         }

@@ -78,5 +78,6 @@ impl Scope<'_> {
 
 pub(super) fn volume_backups(scope: &Scope<'_>, reply: &mut pb::VolumeBackups) -> Decision {
     scope.censor(reply.volumes.iter_mut().flat_map(|it| &mut it.repositories).map(|it| &mut it.error));
+    scope.censor(reply.recoveries.iter_mut().flat_map(|it| [&mut it.text, &mut it.advice]));
     Ok(Passage::Edited)
 }

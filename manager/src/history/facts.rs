@@ -126,8 +126,9 @@ fn of_service(state: &State, service: &Service) -> Vec<DiaryEntry> {
             spec_version: task.spec_version,
             ..about(service, kind)
         };
-        if !service.spec.routes.is_empty() {
-            facts.push(of_task(DiaryKind::RoutedTask, task.meta.created_at));
+        if let Some(node) = task.node.and_then(|id| state.node(id)).filter(|_| !service.spec.routes.is_empty()) {
+            let node = node.description.hostname.clone();
+            facts.push(DiaryEntry { node, ..of_task(DiaryKind::RoutedTask, task.meta.created_at) });
         }
         if matches!(task.status.state, TaskState::Failed | TaskState::Rejected) {
             let slot = if let Slot::Replica(number) = task.slot { format!(".{number}") } else { String::new() };
@@ -218,9 +219,8 @@ pub fn problem_entry(state: &State, problem: &pb::SwarmProblem) -> DiaryEntry {
     };
     let mut entry = service.map(|service| about(service, DiaryKind::Problem)).unwrap_or_default();
     match kind {
-        "deploy" | "commit" | "stale" | "follow" | "paused" | "release" | "unprotected" => {
-            name.clone_into(&mut entry.stack)
-        }
+        "deploy" | "commit" | "stale" | "follow" | "paused" | "release" | "unprotected" | "recovery" | "recovered"
+        | "unrecovered" => name.clone_into(&mut entry.stack),
         "snapshot" | "check" | "expiry" | "prune" | "pause" | "inside" | "copy" => {
             entry.stack = state.volume_backup(name).map(|volume| volume.stack.clone()).unwrap_or_default();
         }

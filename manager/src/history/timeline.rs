@@ -80,6 +80,11 @@ impl MergedDiary {
         self.tasks.get(task).map_or(0, |place| self.revision_of(&self.entries[*place]))
     }
 
+    /// Returns the name of the node of a task with routes, or an empty text.
+    pub(super) fn node_of_task(&self, task: &str) -> &str {
+        self.tasks.get(task).map_or("", |place| &self.entries[*place].node)
+    }
+
     /// Returns the stack of the newest service with this name.
     pub(super) fn stack_of(&self, service: &str) -> Option<&str> {
         self.entries.iter().rfind(|entry| entry.service.eq_ignore_ascii_case(service)).map(|entry| entry.stack.as_str())

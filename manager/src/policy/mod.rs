@@ -13,6 +13,7 @@
 //!
 //! **Leader change.** The findings and the requests are only in the leader's memory. A new leader collects them again.
 
+mod paths;
 mod reach;
 mod siblings;
 mod significance;
@@ -33,6 +34,6 @@ pub(crate) use traffic::{TrafficHistory, path_key};
 #[cfg(test)]
 pub(crate) use trials::Trial;
 pub(crate) use trials::{
-    Finding, Findings, ReleaseGate, TrialStage, fallback_spec, is_unfinished, program_number, release_version,
-    runs_earlier_program, spec_in_force,
+    Finding, Findings, ReleaseGate, TrialStage, TrialWait, fallback_spec, is_unfinished, program_number,
+    release_version, runs_earlier_program, spec_in_force,
 };

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{Moment, Service};
+use skep_proto::model::{Moment, Service, TaskState};
 use skep_proto::pb::{self, StackOrigin, StackState, SymptomKind};
 
 use super::TrafficHistory;
@@ -67,8 +67,10 @@ impl State {
 
     /// Returns the number of recent crashes of the current tasks, and the time at which the crashes began.
     fn crashes(&self, service: &Service, now: Moment) -> Option<(u64, Moment)> {
+        // An orphaned task has only lost its node.
+        let has_crashed = |state| matches!(state, TaskState::Failed | TaskState::Rejected);
         let times = |only_current: bool| {
-            let failed = self.tasks_of(service.id).filter(|task| task.status.state.is_failure());
+            let failed = self.tasks_of(service.id).filter(|task| has_crashed(task.status.state));
             let wanted = failed.filter(|task| !only_current || service.revision_of(task) == Some(service.current()));
             let mut times = Vec::from_iter(wanted.map(|task| task.status.applied_at));
             times.sort();

@@ -10,6 +10,7 @@ use skep_proto::model::text::shorten;
 use skep_proto::model::{Moment, NodeId, Service, ServiceId};
 use skep_proto::pb;
 
+use super::paths::PathWatch;
 use crate::store::State;
 
 /// Time between two points of a history.
@@ -70,6 +71,7 @@ pub(crate) struct TrafficHistory {
     worst_paths: BTreeMap<String, String>,
     /// The services with routes, each with a revision of its stack that cannot affect them, and its time.
     pub(crate) spared: BTreeMap<(ServiceId, u64), Moment>,
+    pub(crate) paths: PathWatch,
     /// The routes that the judge has found broken, each with the time and the evidence.
     notes: BTreeMap<String, (Moment, String)>,
 }
@@ -105,6 +107,7 @@ impl TrafficHistory {
         let kept = (now - KEPT_FOR).0..=at;
         self.services.values_mut().for_each(|points| points.retain(|point| kept.contains(&point.at)));
         self.services.retain(|_, points| !points.is_empty());
+        self.paths.forget_old(now);
         self.spared.retain(|_, at| now < *at + 2 * KEPT_FOR);
         self.notes.retain(|_, (at, _)| now < *at + NOTE_LIFE);
     }
@@ -152,6 +155,11 @@ impl TrafficHistory {
         self.failing(&route_name(key), now - FAILING_PERIOD).is_some()
     }
 
+    /// Returns whether the requests of a route must be read now, and not only for a sample.
+    pub(crate) fn needs_logs(&self, key: &str, now: Moment) -> bool {
+        self.points(&route_name(key), now - FAILING_PERIOD).any(|point| point.server_errors > 0)
+    }
+
     /// Gives a route that is ready its problem.
     pub(crate) fn add_trouble(&self, state: &State, entry: &mut pb::RouteEntry, now: Moment) {
         let is_served = entry.state() == pb::RouteState::Ready && entry.pause.is_none();
@@ -173,7 +181,7 @@ impl TrafficHistory {
     ) -> Option<RouteTrouble> {
         let key = route.key();
         let note = self.notes.get(&key).filter(|(at, _)| now < *at + NOTE_LIFE);
-        if note.is_none() && !self.is_failing(&key, now) {
+        if note.is_none() && !self.is_failing(&key, now) && self.paths.broken(&key, Moment(0), now).is_none() {
             return None;
         }
         let others = stack_of(&service.spec.labels).into_iter().flat_map(|stack| state.services_of_stack(stack));
@@ -182,14 +190,15 @@ impl TrafficHistory {
         let settled_at =
             services.iter().filter_map(|it| it.update_status.as_ref()?.completed_at).fold(changed_at, Moment::max);
         let name = route_name(&key);
-        let Some(failing) =
-            self.failing(&name, (settled_at + Duration::from_millis(STEP_MS)).max(now - FAILING_PERIOD))
-        else {
-            let (_, text) = note.filter(|(at, _)| *at >= changed_at)?;
-            return Some(RouteTrouble { text: text.clone(), is_mostly_failing: false, undo: String::new() });
+        let can_affect = |it: &pb::StackRevision| !self.spared.contains_key(&(service.id, it.number));
+        let after = settled_at + Duration::from_millis(STEP_MS);
+        let Some(failing) = self.failing(&name, after.max(now - FAILING_PERIOD)) else {
+            let of_path = |(text, since)| (text, state.undo_advice(service, since, can_affect).unwrap_or_default());
+            let noted = || note.filter(|(at, _)| *at >= changed_at).map(|(_, text)| (text.clone(), String::new()));
+            let (text, undo) = self.paths.broken(&key, after, now).map(of_path).or_else(noted)?;
+            return Some(RouteTrouble { text, is_mostly_failing: false, undo });
         };
         let FailingRequests { requests, failures } = failing;
-        let can_affect = |it: &pb::StackRevision| !self.spared.contains_key(&(service.id, it.number));
         let worst = self.worst_paths.get(&key).map(|path| format!(", most of all {path}")).unwrap_or_default();
         Some(RouteTrouble {
             text: format!("{failures} of the last {requests} requests for {key} have failed{worst}"),

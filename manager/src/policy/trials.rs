@@ -37,11 +37,31 @@ pub(crate) struct Trial {
     pub(crate) stage: TrialStage,
 }
 
+/// What a release waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TrialWait {
+    /// The answers of the old version.
+    Baseline,
+    Probe,
+    /// The end of the old tasks behind a proxy.
+    OldTasks,
+    /// A ready task for a route that had an answer.
+    Task,
+    /// The first reading of the logs since the old tasks have ended.
+    Logs,
+    /// A few requests that are certain to meet the new version.
+    Visitors,
+    /// Further requests, after some have failed.
+    Failures,
+    SlowRequest,
+}
+
 /// What requests have shown about a release.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Finding {
     /// The release may leave this stage.
     Passed(TrialStage),
+    Waiting(TrialWait),
     /// The text names the requests that have failed.
     Failed(String),
 }

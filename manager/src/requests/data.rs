@@ -92,11 +92,9 @@ pub fn rebind(state: &State, request: &pb::RebindDataRequest) -> Result<(Vec<Cha
         DataChoice::Unspecified => return Err(ConvertError::Missing { message: "request", field: "choice" }.into()),
     };
     let node = (!request.node.is_empty()).then(|| lookup::node(state, &request.node)).transpose()?;
-    crate::data::rebind::rebind(state, service, request, node).map_err(|reason| ApiError::NotPossible {
-        action,
-        name: service.spec.name.to_string(),
-        reason,
-    })
+    let refusal = super::handover::recovery_refusal(state, service);
+    let planned = refusal.map_or_else(|| crate::data::rebind::rebind(state, service, request, node), Err);
+    planned.map_err(|reason| ApiError::NotPossible { action, name: service.spec.name.to_string(), reason })
 }
 
 /// Returns whether a deploy mounts a volume that a user has created, but whose files no node has reported.

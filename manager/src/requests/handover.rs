@@ -43,8 +43,31 @@ pub(crate) fn slot_name(service: &Service, slot: Slot) -> String {
     }
 }
 
+/// Returns the restore that is bringing the data of a service back from a lost node.
+fn recovery_of<'a>(state: &'a State, service: &Service) -> Option<&'a pb::BackupJob> {
+    let mut open = state.backup_jobs().filter(|job| job.recovery.is_some() && !job.has_ended());
+    open.find(|job| job.services.iter().any(|name| name == service.spec.name.as_str()))
+}
+
+/// Returns why a service cannot get other data now.
+pub(crate) fn recovery_refusal(state: &State, service: &Service) -> Option<String> {
+    let job = recovery_of(state, service)?;
+    Some(format!(
+        "its data is being recovered on node {}; wait, or run `skep volume snapshot restore --cancel {}`",
+        job.node_name,
+        job.volumes.first()?.volume.escape_debug()
+    ))
+}
+
 /// Returns why a task without a node waits for a handover, or `None` if the scheduler's reason suffices.
 pub(crate) fn wait_reason(state: &State, task: &Task) -> Option<String> {
+    if let Some(job) = recovery_of(state, state.service(task.service)?).filter(|it| it.obstacle.is_empty()) {
+        return Some(format!(
+            "waits for the recovery of {} on node {}",
+            Handover::Restore(job).subject(),
+            job.node_name
+        ));
+    }
     let restores = state.holding_restores().map(Handover::Restore);
     let moves = state.volume_moves().map(Handover::Move).filter(|it| it.is_committed());
     let handover = restores.chain(moves).find(|it| it.is_used_by(state, task))?;

@@ -73,6 +73,7 @@ pub fn deploy(
     draft.repeat_steps(&mut specs, &revision.dependencies);
     draft.prepare_steps(&mut specs, &revision.dependencies);
     for ((service, skipped), spec) in valid.into_iter().zip(&mut specs) {
+        draft.fence_data(spec, request);
         draft.choose_orders(spec, request);
         draft.retry_failed_job(spec);
         let login = request.registry_logins.get(service.name()).cloned();
@@ -89,6 +90,7 @@ pub fn deploy(
     draft.announce_traefik_labels();
     draft.check_routes();
     draft.check_sleep();
+    draft.announce_recovery();
     draft.check_data(&specs, request);
     draft.announce_outages(request);
     revision.dependencies.extend(draft.kept_dependencies(spec));

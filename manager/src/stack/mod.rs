@@ -44,6 +44,7 @@ mod order;
 pub mod ports;
 mod progress;
 mod race;
+mod recover_after;
 pub mod restored_data;
 mod revision;
 pub mod rollback;

@@ -1,5 +1,6 @@
 //! Adds the problems and notices about data to a plan.
 
+use crate::requests::handover::recovery_refusal;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::mount::VolumeOptions;
@@ -30,6 +31,11 @@ impl StackDraft<'_> {
         for name in unknown {
             let message = format!("allow new data for {name}: the stack has no such service; name one from its files");
             self.problem(self.name, message, false);
+        }
+        for name in &new_data {
+            if let Some(reason) = self.state.service_by_name(name).and_then(|it| recovery_refusal(self.state, it)) {
+                self.problem(name, format!("allow new data for {name}: {reason}"), false);
+            }
         }
         let with_volume =
             request.open_orders.iter().filter(|(_, it)| it.image.is_some_and(|it| it.has_unmounted_volume));

@@ -4,6 +4,7 @@
 //! This state is lost when the leader changes. The agents then report the states of their tasks
 //! again, and the scheduler determines again why tasks wait.
 
+use skep_proto::pb;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::{Moment, NodeId, ServiceId, Task, TaskId, TaskStatus};
@@ -35,9 +36,16 @@ pub struct LeaderState {
     /// The CPU and memory use of all services, and the disks of the nodes.
     pub load: super::load::ClusterLoad,
     pub(crate) notes: super::task_notes::TaskNotes,
+    pub(crate) recoveries: Vec<pb::RecoveryNote>,
 }
 
 impl LeaderState {
+    /// Returns what the leader does about the lost data of a service, unless it is back.
+    pub(crate) fn recovery(&self, service: &str) -> Option<&pb::RecoveryNote> {
+        let mut open = self.recoveries.iter().filter(|it| it.stage() != pb::RecoveryStage::Done);
+        open.find(|it| it.services.iter().any(|name| name == service))
+    }
+
     /// Returns the status of a task: the in-memory status or the replicated one, whichever is
     /// further along in the task's lifecycle.
     #[must_use]

@@ -77,6 +77,7 @@ struct KeptReport {
     at: Moment,
     disk: Option<pb::DiskSpace>,
     data_disks: Vec<pb::DataDisk>,
+    history_hours: u32,
     machine: Option<pb::MachineLoad>,
     /// Since this time, less than a tenth of the memory has been available.
     short_since: Option<Moment>,
@@ -158,6 +159,11 @@ impl ClusterLoad {
     #[must_use]
     pub fn disk(&self, node: NodeId) -> Option<pb::DiskSpace> {
         self.reports.get(&node)?.disk
+    }
+
+    /// Returns the time for which the history of a node has room, if that is too short, or 0.
+    pub(crate) fn history_hours(&self, node: NodeId) -> u32 {
+        self.reports.get(&node).map_or(0, |report| report.history_hours)
     }
 
     /// Returns the other disks of a node on which services have data.
@@ -263,6 +269,7 @@ impl ClusterLoad {
             KeptReport {
                 at: now,
                 disk: report.disk,
+                history_hours: report.history_hours,
                 data_disks: disks.take(DATA_DISKS_MAX).cloned().collect(),
                 machine: report.machine,
                 short_since,

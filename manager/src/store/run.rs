@@ -340,6 +340,11 @@ impl Store {
         self.inner.services.wake(&changed);
     }
 
+    /// Stores what the leader does about the data of lost nodes.
+    pub(crate) fn set_recoveries(&self, notes: Vec<skep_proto::pb::RecoveryNote>) {
+        self.inner.leader_state.write().recoveries = notes;
+    }
+
     /// Stores how far a node's clock is ahead of this manager's clock.
     pub(crate) fn set_clock_ahead(&self, node: NodeId, ahead_ms: i64) {
         let state = self.read();

@@ -125,6 +125,12 @@ impl pb::BackupJob {
         NodeId::from_bytes(&self.node).unwrap_or(NodeId::new(0))
     }
 
+    /// Returns the id that the restores of a recovery share, if the leader has begun it without a user.
+    #[must_use]
+    pub fn attempt(&self) -> Option<&str> {
+        self.recovery.as_ref().map(|it| it.attempt.as_str()).filter(|it| !it.is_empty())
+    }
+
     /// Returns whether the job is done or has failed.
     #[must_use]
     pub fn has_ended(&self) -> bool {

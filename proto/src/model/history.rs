@@ -39,7 +39,28 @@ fn is_name(wanted: &str, name: &str) -> bool {
     wanted.is_empty() || wanted.eq_ignore_ascii_case(name)
 }
 
+impl pb::HistoryUsage {
+    /// Returns the hours for which the room lasts at the present rate, if they are fewer than the days to keep.
+    #[must_use]
+    pub fn hours_that_fit(&self) -> Option<u64> {
+        let hours = self.bytes_max.saturating_mul(24).checked_div(self.daily_bytes.values().sum())?;
+        Some(hours.max(1)).filter(|hours| *hours < u64::from(self.days) * 24)
+    }
+}
+
 impl pb::HistoryQuery {
+    /// Returns whether a request has the selected status and path.
+    #[must_use]
+    pub fn admits(&self, record: &pb::RequestRecord) -> bool {
+        let (status, wanted) = (record.status.to_string(), self.path.trim_end_matches('/'));
+        let is_below =
+            |path: &str| path.strip_prefix(wanted).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+        status.starts_with(self.status.trim_end_matches(['x', 'X']))
+            && (wanted.is_empty()
+                || is_below(&record.path)
+                || is_below(&skep_common::request_path::path_pattern(&record.path)))
+    }
+
     /// Returns the selected times in nanoseconds.
     #[must_use]
     pub fn range_ns(&self) -> std::ops::RangeInclusive<u64> {

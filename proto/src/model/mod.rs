@@ -103,8 +103,8 @@ pub use mount::{Mount, MountKind};
 pub use name::{NameError, ServiceName};
 pub use network::{AttachedContainer, EndpointMode, NetworkAddress, NetworkAttachment, NetworkContent, NetworkProblem};
 pub use node::{
-    Availability, KeptVolumes, KeyFingerprint, ManagerStatus, NODE_LEFT, Node, NodeDescription, NodeRole, NodeSpec,
-    NodeState, NodeStatus, Platform,
+    Availability, DAEMON_LOST, KeptVolumes, KeyFingerprint, ManagerStatus, NODE_LEFT, Node, NodeDescription, NodeRole,
+    NodeSpec, NodeState, NodeStatus, Platform,
 };
 pub use object::{FileContent, Object, ObjectContent, ObjectError, ObjectKind, ObjectSpec};
 pub use placement::{Affinity, GenericResource, MoveStatus, Placement, PlacementStatus, Strategy, VolumeNode};

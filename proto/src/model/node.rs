@@ -267,6 +267,9 @@ pub struct ManagerStatus {
 /// future leaders also know that the node has left.
 pub const NODE_LEFT: &str = "the node has left the swarm";
 
+/// Start of the status message of a node that is down although its machine has reported.
+pub const DAEMON_LOST: &str = "its daemon has been away for more than";
+
 impl Node {
     /// Returns whether the node has left the swarm permanently. Its machine can join again, but as
     /// a new node.

@@ -24,6 +24,12 @@ pub const PRE_START_LABEL: &str = "skep.stack.pre-start-of";
 /// route must have it.
 pub const SLEEP_LABEL: &str = "skep.sleep";
 
+/// The service label with the time after which the leader recovers the data of a stack from a lost node.
+pub const RECOVER_LABEL: &str = "skep.recover-after";
+
+/// The values that [`RECOVER_LABEL`] takes, for messages.
+pub const RECOVER_FORM: &str = "a time from 30s to 24h, such as 5m";
+
 /// The service label for `pull_policy: always`. With it, a known database follows its tag, too.
 pub const PULL_POLICY_LABEL: &str = "skep.pull-policy";
 
@@ -47,6 +53,19 @@ pub fn notice_id(text: &str) -> u64 {
 #[must_use]
 pub fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(NAMESPACE_LABEL).map(String::as_str)
+}
+
+/// Parses a value of [`RECOVER_LABEL`].
+#[must_use]
+pub fn parse_recover_after(text: &str) -> Option<Duration> {
+    let allowed = Duration::from_secs(30)..=super::disconnect::STOP_AFTER_MAX;
+    skep_common::duration::parse(text).filter(|time| allowed.contains(time))
+}
+
+/// Returns the time after which the leader recovers the data of a service with these labels.
+#[must_use]
+pub fn recover_after(labels: &BTreeMap<String, String>) -> Option<Duration> {
+    parse_recover_after(labels.get(RECOVER_LABEL)?).filter(|_| stack_of(labels).is_some())
 }
 
 /// Parses a value of [`SLEEP_LABEL`]. The result is zero for "never", and `None` for an invalid value.

@@ -1,5 +1,6 @@
 //! Stores the output of the container's program.
 
+use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -18,6 +19,8 @@ pub(super) struct ContainerLog {
     splitters: [LineSplitter; 2],
     masks: Option<[MaskedStream; 2]>,
     files: Option<FileWriter>,
+    /// Number of lines that the files have not taken since the last write, and the reason.
+    lost: Option<(usize, io::Error)>,
     receiver: Option<Box<LogForwarder>>,
 }
 
@@ -37,6 +40,7 @@ impl ContainerLog {
                 Some(json) => FileWriter::Json(JsonWriter::open(json.clone(), limits)),
                 None => FileWriter::Compact(LogWriter::open(dir, limits)),
             }),
+            lost: None,
             receiver: config.receiver.clone().map(|to| Box::new(forwarder(to))),
         }
     }
@@ -49,7 +53,7 @@ impl ContainerLog {
         let mut records = Vec::new();
         let masked = self.masks.as_mut().map(|masks| masks[stream].pass(chunk));
         self.splitters[stream].push(masked.as_deref().unwrap_or(chunk), now_ns(), &mut records);
-        self.store(&records);
+        self.store(&records, chunk);
     }
 
     /// Stores the last line of each stream, even if the line has no final newline. Then waits a
@@ -60,19 +64,30 @@ impl ContainerLog {
             splitter.push(&mask.pass(&[]), now_ns(), &mut records);
         }
         self.splitters.iter_mut().for_each(|splitter| splitter.finish(now_ns(), &mut records));
-        self.store(&records);
+        self.store(&records, &[]);
         if let Some(receiver) = &mut self.receiver {
             receiver.finish();
         }
     }
 
-    fn store(&mut self, records: &[u8]) {
-        if let Some(files) = &mut self.files {
-            // If the disk is full, these lines are lost, and the container continues.
-            let _ = match files {
-                FileWriter::Compact(writer) => writer.append(records),
-                FileWriter::Json(writer) => writer.append(records),
+    /// Writes the records of a chunk. If the disk is full, they are lost, and a later line says so.
+    fn store(&mut self, records: &[u8], chunk: &[u8]) {
+        if let Some(files) = self.files.as_mut().filter(|_| !records.is_empty() || self.lost.is_some()) {
+            let mut noted = Vec::new();
+            if let Some((count, error)) = &self.lost {
+                let text =
+                    format!("skep: {count} lines are missing here, because the log could not be written: {error}\n");
+                LineSplitter::new(Stream::Stderr).push(text.as_bytes(), now_ns(), &mut noted);
+                noted.extend(records);
+            }
+            let all = if noted.is_empty() { records } else { &noted };
+            let written = match files {
+                FileWriter::Compact(writer) => writer.append(all),
+                FileWriter::Json(writer) => writer.append(all),
             };
+            let before = self.lost.take().map_or(0, |(count, _)| count);
+            self.lost =
+                written.err().map(|error| (before + chunk.iter().filter(|byte| **byte == b'\n').count(), error));
         }
         if let Some(receiver) = &mut self.receiver {
             receiver.push(records);
@@ -108,4 +123,25 @@ impl ContainerLog {
 fn now_ns() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::logs::codec;
+
+    #[test]
+    fn lines_that_cannot_be_written_are_counted_in_the_log() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().join("logs");
+        let mut log = ContainerLog::open(&LogConfig::default(), &dir);
+        [&b"a\nb\n"[..], b"c\n"].iter().for_each(|chunk| log.write(0, chunk));
+        std::fs::create_dir(&dir).unwrap();
+        [b"d\n", b"e\n"].iter().for_each(|chunk| log.write(0, *chunk));
+        let stored = String::from_utf8_lossy(&std::fs::read(dir.join(codec::file_name(1))).unwrap()).into_owned();
+        assert!(
+            stored.contains("skep: 3 lines are missing here") && stored.matches("skep:").count() == 1,
+            "{stored:?}"
+        );
+    }
 }

@@ -25,7 +25,7 @@ fn snapshot_under_load(site: &Site) -> (Clients, BTreeSet<u64>) {
 }
 
 /// Returns the index of the machine with the task of a service, and the id of its container.
-fn task_of(swarm: &Swarm, service: &str) -> (usize, String) {
+pub(super) fn task_of(swarm: &Swarm, service: &str) -> (usize, String) {
     let container =
         |machine: &Machine| machine.column(&["ps", "--filter", &format!("name={service}")], "{{.ID}}").pop();
     swarm.machines.iter().enumerate().find_map(|(index, machine)| Some((index, container(machine)?))).unwrap()

@@ -40,6 +40,10 @@ impl Project {
         project
     }
 
+    pub(super) fn add_file(&self, name: &str, text: &str) {
+        fs::write(self.folder.path().join(name), text).unwrap();
+    }
+
     /// Returns a `skep` command that runs outside the swarm.
     pub(super) fn command(&self, swarm: &Swarm, server: usize, line: &str) -> Command {
         let mut command = swarm.network.command(&["timeout", "300", SKEP]);

@@ -131,6 +131,7 @@ fn node_entry(
         short_of_memory_ms: leader_state.load.short_of_memory_ms(node.id),
         bound_data: Vec::new(),
         copy_address: leader_state.copy_address(node.id, sys::now()).unwrap_or_default().to_owned(),
+        history_hours: leader_state.load.history_hours(node.id),
         data_disks: leader_state.load.data_disks(node.id).to_vec(),
         unreachable_udp_ports: leader_state.load.unreachable_ports(state, node),
         is_edge_unreachable: leader_state.load.is_edge_unreachable(state, node),

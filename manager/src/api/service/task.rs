@@ -165,6 +165,12 @@ fn with_newest_status(state: &State, task: &Task, leader_state: &LeaderState) ->
     if status.error.is_empty() {
         status.error = wait_reason(state, task).unwrap_or_default();
     }
+    let waits = task.desired.is_live() && !status.error.is_empty() && task.status.state < TaskState::Running;
+    let service = state.service(task.service).filter(|_| waits);
+    if let Some(note) = service.and_then(|it| leader_state.recovery(it.spec.name.as_str())) {
+        let rest = if note.stage() == pb::RecoveryStage::Held { &status.error } else { &note.advice };
+        status.error = format!("{}; {rest}", note.text);
+    }
     pb::Task { status: Some(status), ..pb::Task::from(task) }
 }
 

@@ -276,7 +276,9 @@ impl Backups for BackupService {
             }
         }
         volumes.extend(uncovered_records(&state).into_iter().filter(|it| is_visible(call.stacks(), it)));
-        Ok(Response::new(pb::VolumeBackups { volumes, ..Default::default() }))
+        let mut recoveries = self.store.leader_state().recoveries.clone();
+        recoveries.retain(|it| choice::is_among(call.stacks(), &it.stack));
+        Ok(Response::new(pb::VolumeBackups { volumes, recoveries, ..Default::default() }))
     }
 
     async fn list_snapshots(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<pb::VolumeSnapshots> {
@@ -338,7 +340,7 @@ impl Backups for BackupService {
             found.snapshots.extend(more.snapshots);
             found.errors.extend(more.errors.into_iter().filter(|_| !found.snapshots.is_empty()));
         }
-        let _turn = self.restoring.lock().await;
+        let _turn = self.store.backup_link().restoring.lock().await;
         let job = {
             let state = self.store.read();
             choice::narrow(&state, &selector, &mut found);

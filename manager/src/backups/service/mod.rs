@@ -28,9 +28,7 @@ type RpcResult<T> = Result<Response<T>, Status>;
 pub(crate) struct BackupService {
     store: Store,
     stop: CancellationToken,
-    /// Held from the check of a request to its proposal, so that two requests cannot both pass.
-    restoring: Arc<tokio::sync::Mutex<()>>,
-    /// The same for changes of targets.
+    /// Held from the check of a change of targets to its proposal, so that two requests cannot both pass.
     claiming: Arc<tokio::sync::Mutex<()>>,
     holders: holders::HolderQueues,
 }
@@ -38,7 +36,7 @@ pub(crate) struct BackupService {
 impl BackupService {
     /// Creates the services. Their streams end when `stop` is cancelled.
     pub(crate) fn new(store: Store, stop: CancellationToken) -> Self {
-        Self { store, stop, restoring: Arc::default(), claiming: Arc::default(), holders: Arc::default() }
+        Self { store, stop, claiming: Arc::default(), holders: Arc::default() }
     }
 
     fn access(&self) -> Result<Arc<dyn TargetAccess>, Status> {

@@ -164,7 +164,10 @@ impl History for HistoryService {
     async fn list_failed_requests(&self, request: Query) -> Result<Response<Pages>, Status> {
         let (mut plan, _permit) = self.plan(&request, HistoryTopic::Requests)?;
         let tail = request.get_ref().tail;
-        let wanted = if tail == 0 { TAIL_MAX } else { tail } as usize;
+        // A request enters at any node, and belongs to that of its task.
+        let only = plan.node.and_then(|id| Some(self.store.read().node(id)?.description.hostname.clone()));
+        let wanted = if tail == 0 || only.is_some() { TAIL_MAX } else { tail } as usize;
+        plan.question.query.iter_mut().filter(|_| only.is_some()).for_each(|query| query.tail = TAIL_MAX);
         let mut notes = AnswerNotes::default();
         // By time, and by the order of arrival.
         let mut found = BTreeMap::new();
@@ -182,7 +185,7 @@ impl History for HistoryService {
                 }
             }
         };
-        self.collect(&plan.question, |node| plan.asks(node), &mut notes, add).await;
+        self.collect(&plan.question, |_| true, &mut notes, add).await;
         if let Some(((first_ns, _), _)) = found.first_key_value().filter(|_| tail == 0 && count > wanted) {
             let end = time_text(first_ns / MS_NS + 1_000);
             notes.warn(format!("only the newest {wanted} requests are shown; `--until {end}` shows earlier ones"));
@@ -192,12 +195,20 @@ impl History for HistoryService {
             found.iter().any(|it| it.record.iter().any(|record| selector.has_request(&it.stack, record)))
         });
         notes.check(&mut plan)?;
-        if found.iter().any(|request| !request.stack.is_empty()) {
+        if !found.is_empty() {
             let kinds = [DiaryKind::Revision, DiaryKind::Version, DiaryKind::RoutedTask];
             let diary = self.diary(&plan, &kinds, &mut AnswerNotes::default()).await;
             for request in &mut found {
-                request.revision = request.record.as_ref().map_or(0, |record| diary.revision_of_task(&record.task));
+                let task = request.record.as_ref().map_or("", |record| &record.task);
+                (request.revision, request.task_node) =
+                    (diary.revision_of_task(task), diary.node_of_task(task).to_owned());
             }
+        }
+        if let Some(name) = only {
+            let has_entered =
+                |it: &pb::FailedRequest| it.task_node.is_empty() && it.record.iter().any(|it| it.node == name);
+            found.retain(|it| it.task_node == name || has_entered(it));
+            found.drain(..found.len().saturating_sub(if tail == 0 { wanted } else { tail as usize }));
         }
         Ok(reply(
             notes,

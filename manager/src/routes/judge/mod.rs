@@ -12,8 +12,21 @@
 //! - **Leader change.** The first probes are stored before an old task may stop. A new leader judges by them, and by
 //!   the requests that the logs still have.
 //!
-//! Read next: [`trial`], then `run.rs`.
+//! | | threshold |
+//! |---|---|
+//! | the old version | Its last 500 requests on each of eight nodes, and those during the release. |
+//! | the route fails | Its share of failures has doubled, by 2 to 25 points, with three failures and Fisher's p < 0.001. |
+//! | a path fails | It had answers, and fails each request, with three failures and the same p on its own counts. |
+//! | no evidence | A path that the old version has failed the last time, or twice in its last 20 requests. |
+//! | a hang | The client leaves after 2 s, or the request is open for 10 s, unless the path is slow. |
+//! | a burst or warm-up | Failures within 5 s; without both versions side by side, also the 10 s after the first one. |
+//! | a doubt ends | After 50 answers in a row, 10 s with only answers, 30 s without a request, or a minute. |
+//! | a probe fails | After three results in 10 s. A 503 has a further minute, and a missing task ten. |
+//!
+//! Read next: [`check`] has the states of a route, [`baseline`] their rules, and [`trial`] the finding. Then `run.rs`.
 
+mod baseline;
+mod check;
 mod run;
 mod scope;
 mod statistic;

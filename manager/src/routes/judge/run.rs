@@ -11,8 +11,9 @@ use skep_proto::model::{Moment, NodeId, ServiceId};
 use skep_proto::pb;
 use tokio::time::{Instant, sleep};
 
+use super::check::{CheckKey, ProbeOrder};
 use super::scope::ReleaseScope;
-use super::trial::{CheckKey, ProbeOrder, ReleaseTrial, TrialOrders};
+use super::trial::{ReleaseTrial, TrialOrders};
 use super::visits::LogOrder;
 use crate::policy::Findings;
 use crate::routes::run::watch::{known_broken, record_broken};
@@ -111,11 +112,11 @@ impl ReleaseJudge<'_> {
             let baseline = if stored.is_none() { trial.baseline_to_store(now) } else { None };
             match baseline {
                 Some(baseline) => changes.push(open.release.store_baseline(baseline)),
-                None => findings.extend(finding.map(|it| (open.release.clone(), it))),
+                None => drop(findings.insert(open.release.clone(), finding)),
             }
             changes.extend(record_broken(&state, &trial.broken));
             if let Release::Stack { revision, .. } = open.release {
-                let spared = scope.routed_services().filter(|it| !trial.can_affect(it.id));
+                let spared = scope.routed_services().filter(|it| !trial.baseline.can_affect(it.id));
                 store.edges().traffic.lock().spared.extend(spared.map(|it| ((it.id, revision), sys::now())));
             }
             let (report, notes) = trial.report(now);
@@ -167,7 +168,7 @@ impl ReleaseJudge<'_> {
             }
             EdgeAnswer::Backend(release, service, is_listening) => {
                 if let Some(trial) = self.trials.get_mut(&release) {
-                    trial.receive_backend(service, is_listening);
+                    trial.baseline.receive_backend(service, is_listening);
                 }
             }
         }

@@ -66,6 +66,8 @@ struct PathRequests {
     refusals: u64,
     /// The status of its last failure or refusal.
     new_status: u32,
+    /// The times of the first and of the last failure of the new version.
+    failed: Option<(Moment, Moment)>,
 }
 
 impl PathRequests {
@@ -73,6 +75,20 @@ impl PathRequests {
     fn fails_in_both(&self) -> bool {
         let is_flaky = (self.old_failures & 0xf_ffff).count_ones() > 1 && self.new.failures < self.new.requests;
         is_flaky || (self.old_failures & 1 == 1 && self.new.requests + self.hanging > 0)
+    }
+
+    /// Returns the times of its failures if the path had answers, and the new version has given none.
+    fn breakdown(&self) -> Option<(Moment, Moment)> {
+        let has_worked = self.old.requests > self.old.failures && !self.fails_in_both();
+        self.failed
+            .filter(|_| has_worked && self.certain.failures > 1 && self.certain.failures == self.certain.requests)
+    }
+
+    /// Returns whether neither a burst nor chance explains a breakdown.
+    fn is_broken(&self) -> bool {
+        self.breakdown().is_some_and(|(first, last)| last >= first + BURST_TIME)
+            && self.evidence.failures >= FAILURES_MIN
+            && fisher(self.evidence, self.old) < SIGNIFICANCE
     }
 
     fn with_hanging(&self, counts: RequestCounts) -> RequestCounts {
@@ -117,6 +133,7 @@ impl RouteRequests {
         if answer.has_failed || (answer.status >= 400 && path.refusals + 1 >= FAILURES_MIN) {
             path.new_status = answer.status;
         }
+        path.failed = if answer.has_failed { Some((path.failed.map_or(now, |it| it.0), now)) } else { path.failed };
         path.new = path.new + one;
         path.certain = if warm_up.is_some() { path.certain + one } else { path.certain };
         path.evidence = if is_evidence { path.evidence + one } else { path.evidence };
@@ -161,6 +178,14 @@ impl RouteRequests {
 
     /// Says why the release fails, if it does.
     pub(super) fn proof(&self) -> Option<String> {
+        self.proof_by_share().or_else(|| {
+            let paths = self.describe(|path| if path.is_broken() { path.certain.failures } else { 0 });
+            (!paths.is_empty())
+                .then(|| format!("the new version fails each request for a path that has worked: {paths}"))
+        })
+    }
+
+    fn proof_by_share(&self) -> Option<String> {
         let (evidence, old) = self.suspicion(|path| path.evidence)?;
         let lasts = self.failed.is_some_and(|(first, last)| last >= first + BURST_TIME)
             || self.paths.values().any(|path| path.hanging > 0);
@@ -173,6 +198,11 @@ impl RouteRequests {
 
     /// Returns whether a stage that began at `since` should wait for more requests. It never does so without a failure.
     pub(super) fn is_in_doubt(&self, since: Moment, now: Moment) -> bool {
+        let goes_on =
+            |(first, last): (Moment, Moment)| now < last + PATIENCE && now < first.max(since) + DOUBT_TIME_MAX;
+        if self.paths.values().filter(|path| path.old.requests > 1).filter_map(PathRequests::breakdown).any(goes_on) {
+            return true;
+        }
         let suspicion = self.suspicion(|path| path.new).or_else(|| self.suspicion(|path| path.certain));
         let Some(((first, last), (_, old))) = self.failed.zip(suspicion) else { return false };
         let silence_max = if self.answers_in_a_row == 0 { DOUBT_TIME_MAX / 2 } else { PATIENCE };
@@ -231,6 +261,7 @@ impl RouteRequests {
         let refused =
             self.refusals().map(|paths| format!("the new version refuses requests that had an answer: {paths}"));
         let goes_on = self.suspicion(|path| path.certain).is_some_and(|(new, _)| new.failures >= self.answers_in_a_row);
+        let goes_on = goes_on || self.paths.values().any(|path| path.breakdown().is_some());
         let failed = || format!("the new version fails, but too few requests prove it: {}", self.failures(false));
         refused.into_iter().chain(goes_on.then(failed))
     }

@@ -14,7 +14,7 @@ use super::trial::{ReleaseTrial, TrialOrders};
 use super::visits::START_TIME_MAX;
 use crate::fixture::{World, node_id, replicated};
 use crate::policy::TrialStage::{After, Before, Beside};
-use crate::policy::{Finding, TrialStage};
+use crate::policy::{Finding, TrialStage, TrialWait};
 use crate::store::{Change, Release};
 
 const TICK: Duration = Duration::from_millis(250);
@@ -106,20 +106,19 @@ impl Shop {
         let start = self.now;
         for _ in 0..1_000 {
             match self.step(stage, reply) {
-                Some(Finding::Passed(passed)) if passed < stage => {}
-                Some(finding) => return (finding, self.now.since(start)),
-                None => {}
+                Finding::Waiting(_) => {}
+                finding => return (finding, self.now.since(start)),
             }
         }
         panic!("the trial does not end");
     }
 
     /// Answers all questions at once. Time passes only if there is none.
-    fn step(&mut self, stage: TrialStage, reply: Reply) -> Option<Finding> {
+    fn step(&mut self, stage: TrialStage, reply: Reply) -> Finding {
         let mut orders = TrialOrders::default();
         let scope = ReleaseScope::new(&self.world.state, &self.release);
         let finding = self.trial.step(&scope, stage, self.now, &mut orders);
-        if orders.probes.is_empty() && orders.log.is_none() && finding != Some(Finding::Passed(stage)) {
+        if orders.probes.is_empty() && orders.log.is_none() && finding != Finding::Passed(stage) {
             self.now = self.now + TICK;
         }
         for order in orders.probes {
@@ -127,7 +126,7 @@ impl Shop {
             self.probes.push(order.probe);
         }
         for (service, ..) in orders.backends {
-            self.trial.receive_backend(service, Some(self.is_api_listening));
+            self.trial.baseline.receive_backend(service, Some(self.is_api_listening));
         }
         if let Some(order) = orders.log {
             // The first reading has 30 rounds of visits.
@@ -145,7 +144,7 @@ impl Shop {
         let end = self.now + time;
         self.visits = visits.to_vec();
         while self.now < end {
-            if self.step(stage, Status(200)) == Some(Finding::Passed(stage)) {
+            if self.step(stage, Status(200)) == Finding::Passed(stage) {
                 self.now = self.now + TICK;
             }
         }
@@ -154,7 +153,7 @@ impl Shop {
     #[track_caller]
     fn assert_held(&mut self, stage: TrialStage, reply: Reply, until: Duration) {
         while self.now < Moment(0) + until {
-            assert_eq!(self.step(stage, reply), Some(Finding::Passed(Before)));
+            assert!(matches!(self.step(stage, reply), Finding::Waiting(_)));
         }
     }
 
@@ -400,7 +399,7 @@ fn answers_over_connections_to_the_old_backend_pass_no_release() {
     shop.serve(Beside, &[visit("POST /cart", 200)], PATIENCE);
     shop.world.set_desired(old, DesiredState::Shutdown);
     shop.world.report(old, TaskState::Shutdown);
-    assert_eq!(shop.step(After, Status(200)), Some(Finding::Passed(Before)));
+    assert_eq!(shop.step(After, Status(200)), Finding::Waiting(TrialWait::Probe));
     shop.visits = vec![visit("POST /cart", 500)];
     assert!(failure(shop.play(After, Status(200))).contains("POST a.test/cart got 500"));
 }
@@ -432,6 +431,15 @@ fn requests_behind_a_proxy_fail_a_release_only_if_they_are_worse_and_stay_so() {
         let why = failure(shop.play(After, Status(200)));
         assert!(why.contains(expected) && why.is_empty() == expected.is_empty(), "{case}: {why}");
     }
+}
+
+#[test]
+fn rare_path_that_always_fails_is_not_hidden_by_a_busy_one() {
+    let visits = |status| [vec![visit("GET /orders/1", 200); 99], vec![visit("POST /cart", status)]].concat();
+    let mut shop = Shop::new().replace_backend(&visits(200));
+    shop.serve(After, &visits(500), PATIENCE / 2);
+    let why = failure(shop.play(After, Status(200)));
+    assert!(why.starts_with("the new version fails each request for a path") && why.contains("/cart got 500"), "{why}");
 }
 
 #[test]

@@ -35,8 +35,8 @@ pub(super) struct VisitLog {
     positions: BTreeMap<NodeId, u64>,
     /// The last reading before the first one that met the new version.
     new_since: Option<Moment>,
-    /// The tasks that have given the new version's first answer. An empty id stands for an unknown one.
-    pub(super) started: BTreeSet<String>,
+    /// The tasks that have given the new version's first answer. `None` stands for an unknown one.
+    pub(super) started: BTreeSet<Option<String>>,
     /// By the key of the route.
     pub(super) routes: BTreeMap<String, RouteRequests>,
 }
@@ -122,12 +122,12 @@ impl VisitLog {
     /// Notes an answer of the new version. Returns `false` if its task has given only 502, 503 or silence so far.
     fn has_started(&mut self, record: &pb::RequestRecord) -> bool {
         // A repeat names the task of the other version, and a proxy may hide the new task.
-        let task = if record.spec_version != 0 && record.first_status == 0 { record.task.as_str() } else { "" };
+        let task = (record.spec_version != 0 && record.first_status == 0).then(|| record.task.clone());
         let status = if record.first_status == 0 { record.status } else { record.first_status };
         if !record.task.is_empty() && !matches!(status, 0 | 499 | 502 | 503) {
-            self.started.insert(task.to_owned());
+            self.started.insert(task.clone());
         }
-        self.started.contains(task)
+        self.started.contains(&task)
     }
 
     fn add_baseline(&mut self, scope: &ReleaseScope<'_>, records: Vec<&pb::RequestRecord>) {

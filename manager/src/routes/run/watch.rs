@@ -17,44 +17,64 @@ use crate::sys;
 /// The time between two probes of a broken route.
 const PROBE_PAUSE: Duration = Duration::from_secs(5);
 
-/// The worst path is that of so many records from each node, within this time.
-const RECORDS_MAX: u32 = 200;
+/// A sample of the logs has so many records from each of so many nodes, within this time.
+const RECORDS_MAX: u32 = 500;
+const NODES_MAX: usize = 8;
 const RECENT: Duration = Duration::from_secs(30);
 
-/// Reads the counters of the edges, and finds the worst path of each route that keeps failing.
+/// A route without failures gets a sample in each of so many steps. It shows which paths work.
+const SAMPLE_STEPS: u64 = 3;
+
+/// Reads the counters of the edges, and samples of their logs.
 pub(super) async fn count_requests(store: &Store) {
     *store.edges().traffic.lock() = TrafficHistory::default();
-    loop {
+    for step in 0_u64.. {
         let answers = store.ask_edges(|_| pb::EdgeQuestion::default()).await;
+        let busy = answers.iter().filter(|(_, reply)| reply.as_ref().is_some_and(|it| !it.traffic.is_empty()));
+        let nodes = Vec::from_iter(busy.map(|(node, _)| *node).take(NODES_MAX));
         store.edges().traffic.lock().record(answers, sys::now());
-        let services: Vec<String> = {
+        let (failing, others): (Vec<_>, Vec<_>) = {
             let (state, traffic) = (store.read(), store.edges().traffic.lock());
-            let failing = state.routes().filter(|(_, route)| traffic.is_failing(&route.key(), sys::now()));
-            failing.map(|(service, _)| service.spec.name.to_string()).collect()
+            let all = state
+                .routes()
+                .map(|(it, route)| (it.spec.name.to_string(), traffic.needs_logs(&route.key(), sys::now())));
+            all.partition(|(_, fails)| *fails)
         };
-        let after_ns = (sys::now() - RECENT).0.saturating_mul(1_000_000);
-        let question = pb::EdgeQuestion { tail: RECORDS_MAX, after_ns, services, ..Default::default() };
-        let logs = if question.services.is_empty() { Vec::new() } else { store.ask_edges(|_| question.clone()).await };
-        let worst = worst_paths(store, logs.into_iter().filter_map(|(_, it)| it).flat_map(|it| it.records));
-        store.edges().traffic.lock().set_worst_paths(worst, sys::now());
+        let mut records = Vec::new();
+        // A busy service without failures must not displace the records of the others.
+        for group in [Some(failing), step.is_multiple_of(SAMPLE_STEPS).then_some(others)].into_iter().flatten() {
+            let services = Vec::from_iter(group.into_iter().map(|(name, _)| name));
+            let after_ns = (sys::now() - RECENT).0.saturating_mul(1_000_000);
+            let question = pb::EdgeQuestion { tail: RECORDS_MAX, after_ns, services, ..Default::default() };
+            let asked = nodes.iter().filter(|_| !question.services.is_empty());
+            let replies = join_all(asked.map(|node| store.ask_edge(*node, question.clone()))).await;
+            records.extend(replies.into_iter().flatten().flat_map(|it| it.records));
+        }
+        note_paths(store, records);
         sleep(TrafficHistory::until_next_step(sys::now())).await;
     }
 }
 
-fn worst_paths(store: &Store, records: impl Iterator<Item = pb::RequestRecord>) -> BTreeMap<String, String> {
-    let state = store.read();
+/// Notes which paths work, and finds the worst path of each route.
+fn note_paths(store: &Store, mut records: Vec<pb::RequestRecord>) {
+    let (state, mut traffic) = (store.read(), store.edges().traffic.lock());
     let mut counts = BTreeMap::<(String, String), usize>::new();
-    for record in records.filter(pb::RequestRecord::has_failed) {
+    records.sort_by_key(|record| record.time_ns);
+    for record in records {
         let place = pb::HttpRoute { host: record.host.clone(), path: record.path.clone(), ..Default::default() };
         let Some(route) = state.service_by_name(&record.service).and_then(|it| route_for(&it.spec, &place)) else {
             continue;
         };
-        let result = if record.status == 499 { "hangs".to_owned() } else { format!("gets {}", record.status) };
-        *counts.entry((route.key(), format!("{}, which {result}", path_key(route, &record)))).or_default() += 1;
+        let path = path_key(route, &record);
+        if record.has_failed() {
+            let result = if record.status == 499 { "hangs".to_owned() } else { format!("gets {}", record.status) };
+            *counts.entry((route.key(), format!("{path}, which {result}"))).or_default() += 1;
+        }
+        traffic.paths.add(&route.key(), path, &record);
     }
     let mut counts = Vec::from_iter(counts);
     counts.sort_by_key(|(_, count)| *count);
-    counts.into_iter().map(|(route_and_path, _)| route_and_path).collect()
+    traffic.set_worst_paths(counts.into_iter().map(|(route_and_path, _)| route_and_path).collect(), sys::now());
 }
 
 /// Returns the keys of the routes that have a problem.

@@ -53,6 +53,8 @@ pub trait TargetAccess: Debug + Send + Sync {
 #[derive(Debug, Default)]
 pub(crate) struct BackupLink {
     pub(crate) access: Mutex<Option<Arc<dyn TargetAccess>>>,
+    /// Held from the check of a restore to its proposal, so that two cannot both pass.
+    pub(crate) restoring: tokio::sync::Mutex<()>,
     /// Wakes the loop.
     pub(crate) news: Notify,
     /// The time and the bytes of the last report on each job.

@@ -27,8 +27,11 @@ pub struct ServiceRequests {
 
 fn latencies(counters: &ServiceCounters) -> [u64; 8] {
     let mut counts = [0; 8];
-    for (count, seconds) in counters.latency_buckets.iter().zip(LATENCY_BOUNDS.into_iter().chain([f64::MAX])) {
-        counts[LATENCY_BOUNDS_MS.partition_point(|ms| (*ms as f64) / 1e3 < seconds)] += count;
+    let buckets = counters.latency_buckets.iter().zip(counters.usual_waits);
+    for ((count, usual), seconds) in buckets.zip(LATENCY_BOUNDS.into_iter().chain([f64::MAX])) {
+        counts[LATENCY_BOUNDS_MS.partition_point(|ms| (*ms as f64) / 1e3 < seconds)] += count - usual;
+        // Nobody waits for a long poll.
+        counts[0] += usual;
     }
     counts
 }
@@ -73,5 +76,6 @@ mod tests {
     fn buckets_of_the_edge_fall_into_the_counts_with_their_bounds() {
         let counters = ServiceCounters { latency_buckets: [1; 14], ..Default::default() };
         assert_eq!(latencies(&counters), [4, 2, 1, 1, 1, 1, 1, 3]);
+        assert_eq!(latencies(&ServiceCounters { usual_waits: [1; 14], ..counters }), [14, 0, 0, 0, 0, 0, 0, 0]);
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use futures_util::future::select_all;
+use futures_util::future::{join_all, select_all};
 use skep_edge::EdgeConfig;
 use skep_proto::pb;
 use tokio::net::TcpStream;
@@ -26,6 +26,20 @@ pub(super) struct PeerCheck {
     open: BTreeSet<SocketAddr>,
     /// The edges that have been silent for a while, although their nodes are up.
     lost: BTreeSet<SocketAddr>,
+}
+
+/// Waits until a node without a leader becomes isolated, or ceases to be so.
+///
+/// The other nodes may have lost the leader too, and a balancer must not leave them all. So a node is isolated only
+/// if it reaches none of at least two others.
+pub(super) async fn until_isolation_changes(others: &[SocketAddr], was: bool) {
+    loop {
+        let answers = join_all(others.iter().take(CHECKED_MAX).map(|address| accepts(*address))).await;
+        if (answers.len() >= 2 && !answers.contains(&true)) != was {
+            return;
+        }
+        sleep(CONNECT_TIME_MAX).await;
+    }
 }
 
 impl PeerCheck {

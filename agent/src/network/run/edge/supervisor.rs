@@ -1,6 +1,8 @@
 //! The loop that starts, configures and stops the edge.
 #![expect(clippy::disallowed_methods, reason = "driver: the loop ends when the node leaves its swarm")]
 
+use super::peers::until_isolation_changes;
+use skep_edge::EdgeOptions;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,7 +77,7 @@ impl NodeNetworks {
         let mut tasks = RoutedTasks::new();
         let mut check = PeerCheck::default();
         let mut names = ChallengeServer::default();
-        let mut may_run = true;
+        let (mut may_run, mut is_isolated) = (true, false);
         loop {
             let routes = edge.state.lock().routes.clone().filter(|routes| !routes.items.is_empty());
             match (self.has_routes(), routes) {
@@ -84,11 +86,15 @@ impl NodeNetworks {
                     // Resolvers then ask another node, which knows the current challenge.
                     let is_cut_off = edge.is_cut_off();
                     let dns_fault = names.serve(if is_cut_off { Vec::new() } else { routes.zones() });
-                    self.configure_edge(&routes, &mut tasks, &mut check, dns_fault.clone()).await;
+                    is_isolated &= is_cut_off;
+                    self.configure_edge(&routes, &mut tasks, &mut check, (dns_fault.clone(), is_isolated)).await;
+                    let others = self.0.wanted.lock().view.edge_peers().others.into_values();
+                    let others = Vec::from_iter(others.filter_map(|(address, is_up)| is_up.then_some(address)));
                     tokio::select! {
                         () = edge.changed.notified() => {}
                         () = check.progress() => {}
                         () = edge.until_contact_changes(is_cut_off) => {}
+                        () = until_isolation_changes(&others, is_isolated), if is_cut_off => is_isolated = !is_isolated,
                         () = names.follow_addresses(&dns_fault) => {}
                         () = self.until_faulty() => {}
                     }
@@ -120,7 +126,7 @@ impl NodeNetworks {
         routes: &ReceivedRoutes,
         tasks: &mut RoutedTasks,
         check: &mut PeerCheck,
-        dns_fault: String,
+        (dns_fault, is_isolated): (String, bool),
     ) {
         let edge = &self.0.edge;
         // The mesh must have released the ports that a service has published until now.
@@ -135,7 +141,7 @@ impl NodeNetworks {
         for (service, _) in routes.targets().filter(|(_, target)| faulty.contains(&target.key)) {
             tasks.remove(&service);
         }
-        let (config, options) = (Arc::new(config), Arc::new(options));
+        let (config, options) = (Arc::new(config), Arc::new(EdgeOptions { is_isolated, ..options }));
         let applied = edge.process.apply(Arc::clone(&config), Arc::clone(&options)).await;
         let errors = applied.unwrap_or_else(|error| vec![error]);
         faults.extend(errors.iter().flat_map(|error| faults_of(error, &config)));

@@ -1,0 +1,204 @@
+//! Decides whether the leader recovers a stack from a lost node by itself. The stack asks for it with a label.
+//!
+//! 1. The old writers have certainly stopped. `dispatcher/fence.rs` proves this, and counts anew under each leader.
+//! 2. No snapshot was overdue when the node went down. [`refusal`] checks this again on those that the targets have.
+//! 3. All restores of the stack install, or none (`rebind.rs`). None accepts a damaged snapshot (`damage.rs`).
+//! 4. Only a cache, and a volume whose backup is off, start empty.
+//! 5. A person's decision wins: a pause, a drain, a cancelled restore, and a restore of the managers.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use skep_common::duration::human_duration;
+use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, policy_text};
+use skep_proto::model::data::source_text;
+use skep_proto::model::stack::{recover_after, stack_of};
+use skep_proto::model::{Availability, DAEMON_LOST, Moment, Node, NodeState, ServiceId, ServiceSpec, Task};
+use skep_proto::pb;
+
+use super::coverage::{covered, is_coverable, policy_at};
+use super::jobs::epoch;
+use super::rebind::is_dispensable;
+use super::recovery::{LostNode, longest_fence};
+use super::removal::CANCELLED;
+use super::schedule::overdue_after;
+use crate::data::DataView;
+use crate::store::{DataClaim, State};
+
+/// With fewer managers, the loss of one leaves no leader to recover anything.
+pub(crate) const MANAGERS_MIN: usize = 3;
+
+/// The data that a stack with the label has on a node that is down.
+pub(super) struct LostStack<'a> {
+    pub(super) node: &'a Node,
+    pub(super) name: &'a str,
+    pub(super) claims: Vec<&'a DataClaim>,
+    after: Duration,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Decision {
+    Due,
+    /// The time is an estimate while a task may still run.
+    DueAt(Moment),
+    Running,
+    Held(Hold),
+}
+
+/// Why the leader leaves a recovery to a person.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Hold {
+    #[error("the node is paused or drained, or has left")]
+    Withdrawn,
+    #[error("a user has cancelled its recovery")]
+    Cancelled,
+    #[error("the machine has run on without its daemon")]
+    DaemonLost,
+    #[error("service {0} of another stack uses the same data")]
+    Shared(String),
+    #[error("service {0} does not stop by itself, and may still write there")]
+    Unfenced(String),
+    #[error("{0} has no snapshot")]
+    Unsaved(String),
+    #[error("the last snapshot of {0} was already {age} old", age = human_duration(*.1).to_lowercase())]
+    Stale(String, Duration),
+    #[error("the managers were restored after its last snapshot")]
+    Restored,
+}
+
+/// Returns the stacks with the label whose services wait for a node that is down.
+pub(super) fn lost_stacks(state: &State) -> Vec<LostStack<'_>> {
+    let mut all = Vec::new();
+    for node in state.nodes().filter(|node| node.status.state == NodeState::Down) {
+        let claimants = state.claims().on_node(node.id).filter_map(|claim| state.claimant(claim));
+        let asking = claimants.filter_map(|it| Some((stack_of(&it.spec.labels)?, recover_after(&it.spec.labels)?)));
+        // The longest time of a stack is the last one.
+        for (name, after) in std::collections::BTreeMap::from_iter(BTreeSet::from_iter(asking)) {
+            let claims = LostNode::of_stack(node, name).claims(state);
+            all.extend((!claims.is_empty()).then_some(LostStack { node, name, claims, after }));
+        }
+    }
+    all
+}
+
+/// Returns whether a job belongs to the recovery from the present outage of a node.
+fn concerns(job: &pb::BackupJob, node: &Node) -> bool {
+    let cause = job.recovery.as_ref().filter(|_| node.status.state == NodeState::Down);
+    cause.is_some_and(|it| it.lost_at == node.status.since.0 && it.node_id.parse().ok() == Some(node.id))
+}
+
+/// Returns whether an ended job keeps the leader from recovering a node. Such a job must stay in the state.
+pub(super) fn is_veto(state: &State, job: &pb::BackupJob) -> bool {
+    job.error == CANCELLED && state.nodes().any(|node| concerns(job, node))
+}
+
+impl<'a> LostStack<'a> {
+    /// Returns the restores of this data during this outage, including those of a user.
+    pub(super) fn jobs(&self, state: &'a State) -> impl Iterator<Item = &'a pb::BackupJob> {
+        let is_own = |it: &pb::BackupJobVolume| self.claims.iter().any(|claim| claim.source == it.source);
+        let is_current = |job: &pb::BackupJob| !job.has_ended() || job.started_at >= self.node.status.since.0;
+        let restores = state.backup_jobs().filter(|job| job.kind() == pb::BackupJobKind::Restore);
+        restores.filter(move |job| is_current(job) && job.volumes.iter().any(is_own))
+    }
+
+    /// Returns the claims of all services on the same data.
+    fn users(&self, state: &'a State) -> impl Iterator<Item = &'a DataClaim> {
+        let same = |own: &&'a DataClaim| {
+            let id = own.mark.id;
+            state.claims().on_source(&own.source).filter(move |it| it.mark.id == id && it.node == self.node.id)
+        };
+        self.claims.iter().flat_map(same).filter(|it| state.claimant(it).is_some())
+    }
+
+    /// Returns the tasks that may still write the data.
+    fn writers(&self, state: &'a State) -> Vec<&'a Task> {
+        let services = BTreeSet::from_iter(self.users(state).filter_map(|it| Some(state.claimant(it)?.id)));
+        state.tasks_on(self.node.id).filter(|it| it.holds_resources() && services.contains(&it.service)).collect()
+    }
+
+    /// Returns what the leader must do now. It has led since `leading_since`.
+    pub(super) fn decide(&self, state: &'a State, leading_since: Moment, now: Moment) -> Decision {
+        if self.jobs(state).any(|job| !job.has_ended()) {
+            return Decision::Running;
+        }
+        if let Some(hold) = self.hold(state) {
+            return Decision::Held(hold);
+        }
+        let silent_since = self.node.status.since.max(leading_since);
+        match longest_fence(state, self.writers(state).into_iter()) {
+            Some(fence) => Decision::DueAt(silent_since + fence.max(self.after)),
+            None if now < silent_since + self.after => Decision::DueAt(silent_since + self.after),
+            None => Decision::Due,
+        }
+    }
+
+    fn hold(&self, state: &'a State) -> Option<Hold> {
+        let node = self.node;
+        if node.spec.availability != Availability::Active || node.has_left() {
+            return Some(Hold::Withdrawn);
+        }
+        if self.jobs(state).any(|job| job.error == CANCELLED) {
+            return Some(Hold::Cancelled);
+        }
+        if node.status.message.starts_with(DAEMON_LOST) {
+            return Some(Hold::DaemonLost);
+        }
+        if let Some(other) = self.users(state).find(|it| it.stack != self.name) {
+            return Some(Hold::Shared(other.service.clone()));
+        }
+        if let Some(task) =
+            self.writers(state).into_iter().find(|task| longest_fence(state, [*task].into_iter()).is_none())
+        {
+            return Some(Hold::Unfenced(state.service(task.service)?.spec.name.to_string()));
+        }
+        let copies = covered(state);
+        self.claims.iter().filter(|it| !is_dispensable(state, it)).find_map(|claim| {
+            let saved = claim.mark.id.and_then(|id| Some((copies.get(&id)?, state.backup_of_data(id)?.saved_at()?)));
+            match saved {
+                Some((copy, at)) => self.staleness(&claim.source, Moment(at), &copy.policy),
+                None => Some(Hold::Unsaved(source_text(&claim.source))),
+            }
+        })
+    }
+
+    fn staleness(&self, source: &str, saved: Moment, policy: &BackupPolicy) -> Option<Hold> {
+        let lost = self.node.status.since;
+        (overdue_after(saved, policy) <= lost).then(|| Hold::Stale(source_text(source), lost.since(saved)))
+    }
+
+    /// Returns why a plan with these snapshots must not begin.
+    pub(super) fn refusal(
+        &self,
+        state: &State,
+        plan: &pb::NodeRecovery,
+        found: &pb::VolumeSnapshots,
+    ) -> Option<String> {
+        let copies = covered(state);
+        let hold = plan.jobs.iter().flat_map(|job| &job.volumes).find_map(|volume| {
+            let id = &volume.repositories.first()?.snapshot;
+            let snapshot = found.snapshots.iter().find(|it| it.id == *id && it.backup == volume.backup)?;
+            let copy = copies.values().find(|it| volume.replaced_ids.contains(&it.id.get()));
+            let policy = copy.map(|it| it.policy.clone()).unwrap_or_default();
+            let restored = (snapshot.epoch != epoch(state)).then_some(Hold::Restored);
+            restored.or_else(|| self.staleness(&volume.source, Moment(snapshot.created_at), &policy))
+        });
+        let gap = plan.gaps.first().map(|text| text.split_once("; ").map_or(text.as_str(), |(fact, _)| fact));
+        gap.map(str::to_owned).or(hold.map(|it| it.to_string()))
+    }
+}
+
+/// Says what happens to a service with the label when its node is lost, if it has data.
+pub(crate) fn recovery_outlook(state: &State, id: ServiceId, spec: &ServiceSpec) -> Option<String> {
+    let mut written = Vec::from_iter(DataView::of_spec(state, id, spec).written_targets());
+    written.retain(|(_, path)| policy_at(spec, path).mode != CaptureMode::Off);
+    if let Some((mount, _)) = written.iter().find(|(mount, path)| !is_coverable(state, spec, &mount.source, path)) {
+        return Some(format!(
+            "the stack still waits for a person, because {} gets no snapshots; add `:ro` or `x-skep: {{backup: false}}` \
+             to its mount, or use a named volume",
+            source_text(&mount.source)
+        ));
+    }
+    let has_schedule = written.iter().any(|(_, path)| policy_text(&spec.labels, path).contains("schedule="));
+    let loss = if has_schedule { "the writes since then" } else { "about a minute of writes" };
+    spec.task.is_single_writer().then(|| format!("it stops, and restarts elsewhere from a snapshot, without {loss}"))
+}

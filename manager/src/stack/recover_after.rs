@@ -1,0 +1,78 @@
+//! Prepares the services of a stack whose data the leader may recover by itself.
+
+use skep_common::duration::human_duration;
+use skep_proto::model::stack::{RECOVER_FORM, RECOVER_LABEL, recover_after};
+use skep_proto::model::{Mode, OnDisconnect, Service, ServiceId, ServiceSpec};
+use skep_proto::pb;
+
+use super::draft::StackDraft;
+use crate::backups::{MANAGERS_MIN, recovery_outlook};
+use crate::data::DataView;
+use crate::feature;
+
+impl StackDraft<'_> {
+    /// Lets a service with data stop itself before its recovery can begin. A written time wins.
+    pub(super) fn fence_data(&mut self, spec: &mut ServiceSpec, request: &pb::DeployStackRequest) {
+        let Some(text) = spec.labels.get(RECOVER_LABEL) else { return };
+        let (name, live) = (spec.name.to_string(), self.live.get(&spec.name.folded()).copied());
+        let Some(after) = recover_after(&spec.labels) else {
+            return self.problem(&name, format!("use recover_after: {text:?} is not {RECOVER_FORM}"), false);
+        };
+        if spec.task.is_single_writer() || !self.has_data(spec, live, request) {
+            return;
+        }
+        if spec.update.start_first || spec.rollback.start_first {
+            let text = format!(
+                "use recover_after: service {name} has data, so two of its tasks must never run at once; remove its \
+                 `order: start-first`"
+            );
+            return self.problem(&name, text, false);
+        }
+        spec.task.on_disconnect = OnDisconnect::StopAfter(after);
+        if let Err(error) = skep_api::validate::service(spec) {
+            self.refuse(&name, &crate::requests::ApiError::from(error));
+        }
+    }
+
+    fn has_data(&self, spec: &ServiceSpec, live: Option<&Service>, request: &pb::DeployStackRequest) -> bool {
+        let view = DataView::of_spec(self.state, live.map_or(ServiceId::new(0), |it| it.id), spec);
+        // A slow registry must not restart the service.
+        let has_image_volume = match request.open_orders.get(spec.name.as_str()).map(|it| it.image) {
+            Some(Some(image)) => image.has_unmounted_volume,
+            Some(None) => live.is_some_and(|it| it.spec.task.is_single_writer()),
+            None => false,
+        };
+        let can_follow = !matches!(spec.mode, Mode::Global | Mode::GlobalJob);
+        let keeps_volume = has_image_volume && spec.mode.is_single() && !spec.mode.is_job();
+        can_follow && (keeps_volume || view.runs_database() || view.written_targets().next().is_some())
+    }
+
+    /// Says once what the loss of a node will cost. Refuses to begin in a swarm that could not recover.
+    pub(super) fn announce_recovery(&mut self) {
+        let state = self.state;
+        let asking = self.wanted.values().filter_map(|(id, spec)| Some((*id, spec, recover_after(&spec.labels)?)));
+        let asking = Vec::from_iter(asking);
+        let is_new = !asking.is_empty() && self.live.values().all(|it| recover_after(&it.spec.labels).is_none());
+        let mut notices = Vec::new();
+        for (id, spec, after) in asking {
+            let time = human_duration(spec.task.on_disconnect.stops_after().unwrap_or(after).max(after)).to_lowercase();
+            let text = |outlook| format!("if the node of {} is lost for {time}, {outlook}", spec.name);
+            notices.extend(recovery_outlook(state, id, spec).map(|it| (spec.name.to_string(), text(it))));
+        }
+        notices.iter().for_each(|(service, text)| self.notice_once(service, text, true));
+        let obstacles = [
+            (state.feature_level() < feature::SAFE_DEFAULTS, "some managers are older than 0.5.0; finish the upgrade"),
+            (
+                state.managers().count() < MANAGERS_MIN,
+                "the swarm needs three managers to survive one; add nodes, and run `skep node promote NODE`",
+            ),
+            (
+                state.backup_targets().next().is_none(),
+                "the swarm has no backup target; run `skep backup-target add peers nodes`",
+            ),
+        ];
+        if let Some((_, reason)) = obstacles.iter().find(|(applies, _)| is_new && *applies) {
+            self.problem(self.name, format!("use recover_after: {reason}"), false);
+        }
+    }
+}
