@@ -54,10 +54,12 @@ impl SecretValues {
         }
     }
 
-    /// Adds the value of a variable if its name says that it is a secret, and else the passwords in its URLs.
+    /// Adds the value of a variable if its name says that it is a secret, and else the passwords in its URLs and connection strings.
     pub fn add_variable(&mut self, name: &str, value: &str) {
         if !is_secret_name(name) {
             passwords(value.as_bytes()).for_each(|place| self.add(&value.as_bytes()[place]));
+            let settings = value.split([' ', ';', '&', '?']).filter_map(|it| it.split_once('='));
+            settings.filter(|(name, _)| is_secret_name(name)).for_each(|(_, value)| self.add(value.as_bytes()));
         } else if !value.starts_with("/run/secrets/") {
             self.add(value.as_bytes());
         }
@@ -206,6 +208,7 @@ mod tests {
             "POSTGRES_PASSWORD=postgres",
             "TLS_KEY=/run/secrets/key",
             "COLOUR=lightgreen",
+            "DSN=Host=database;Password=in-a-string;Port=5432",
             "DATABASE_URL=postgres://shop:p@ss/word!@db/shop",
         ];
         values.add_variables(&variables.map(String::from));
@@ -225,6 +228,7 @@ mod tests {
             ("bad password p@ss/word!\rnext", "bad password <hidden>\rnext"),
             ("login: correct horse\nAAAABBBBCCCC", "login: <hidden>\n<hidden>"),
             ("GET https://ci:unknown-token@host/x failed", "GET https://ci:<hidden>@host/x failed"),
+            ("database refuses in-a-string", "database refuses <hidden>"),
             ("a://u:0123456789-and-more@h", "a://u:<hidden>@h"),
             (
                 r#"{"url":"http://db:80","by":"someone@example.com"}"#,

@@ -186,8 +186,7 @@ impl NodeHistory {
         if let Err(error) = log.link(&state) {
             tracing::warn!(container.id = container, %error, "the last lines of a task cannot enter the history");
             self.note_gap(
-                &SeriesName::of(&log.source),
-                SegmentKind::Lines,
+                (&SeriesName::of(&log.source), SegmentKind::Lines),
                 (state.last_ns, now_ns()),
                 0,
                 GapCause::Disk,
@@ -222,8 +221,7 @@ impl NodeHistory {
     /// Records that data of a time was not stored. An unknown beginning is 0.
     pub(crate) fn note_gap(
         &self,
-        series: &SeriesName,
-        kind: SegmentKind,
+        (series, kind): (&SeriesName, SegmentKind),
         (from_ns, to_ns): (u64, u64),
         lost: u64,
         cause: GapCause,

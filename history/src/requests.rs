@@ -47,7 +47,7 @@ impl NodeHistory {
         }
         if kept < all {
             let end = if lost > 0 { now_ns() } else { whole.1 };
-            self.note_gap(&series, SegmentKind::Requests, (whole.0, end), all - kept, cause);
+            self.note_gap((&series, SegmentKind::Requests), (whole.0, end), all - kept, cause);
         }
     }
 

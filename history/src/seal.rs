@@ -87,7 +87,7 @@ impl NodeHistory {
         let series = SeriesName::of(&log.source);
         let mut at = log.state.lock().clone();
         if at.file < file.number {
-            self.note_gap(&series, SegmentKind::Lines, (at.last_ns, file.start_ns()), 0, GapCause::Rotation);
+            self.note_gap((&series, SegmentKind::Lines), (at.last_ns, file.start_ns()), 0, GapCause::Rotation);
         }
         at.offset = file.unread_from(&at);
         at.file = file.number;
@@ -98,7 +98,7 @@ impl NodeHistory {
                 if is_closed {
                     // No record can be found behind damage.
                     if at.offset < file.metadata.len() {
-                        self.note_gap(&series, SegmentKind::Lines, (at.last_ns, file.end_ns()), 0, GapCause::Damage);
+                        self.note_gap((&series, SegmentKind::Lines), (at.last_ns, file.end_ns()), 0, GapCause::Damage);
                     }
                     let mut state = log.state.lock();
                     state.file += 1;
@@ -114,8 +114,7 @@ impl NodeHistory {
                 // The link alone must not keep a file on the disk.
                 _ if file.is_orphan() => {
                     self.note_gap(
-                        &series,
-                        SegmentKind::Lines,
+                        (&series, SegmentKind::Lines),
                         (header.lowest_ns, header.highest_ns),
                         count,
                         GapCause::Disk,
@@ -154,7 +153,7 @@ impl NodeHistory {
         splitter.finish(now, &mut bytes);
         let (header, count) = header_of(source, now, 0, &bytes);
         if count > 0 && !matches!(self.store(&series, SegmentKind::Lines, &header, &bytes), Ok(true)) {
-            self.note_gap(&series, SegmentKind::Lines, (now, now), count, GapCause::Disk);
+            self.note_gap((&series, SegmentKind::Lines), (now, now), count, GapCause::Disk);
         }
     }
 

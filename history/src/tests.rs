@@ -216,8 +216,7 @@ fn search_for_a_task_warns_only_of_its_own_service() {
     node.run("shop_web.1", &[(1, "a")]);
     node.run("blog_web.1", &[(2, "b")]);
     node.history.note_gap(
-        &SeriesName::new("blog", "blog_web"),
-        SegmentKind::Lines,
+        (&SeriesName::new("blog", "blog_web"), SegmentKind::Lines),
         (1, 2),
         0,
         crate::node::GapCause::Disk,

@@ -212,7 +212,7 @@ fn secret_is_not_in_the_image_the_log_or_the_state_of_a_failed_step() {
     let shop = Workshop::new(network.machine());
     let dockerfile = "FROM busybox\nARG WORD=kept\nWORKDIR /w\nRUN --mount=type=secret,id=key --mount=type=secret,id=key,env=KEY \
                       echo $KEY $(cat /run/secrets/key); echo ${#KEY} >length";
-    assert_has(&shop.build("", dockerfile).ok(), "**** ****");
+    assert_has(&shop.build("", dockerfile).ok(), "<hidden> <hidden>");
     assert_eq!(shop.run("app", "cat length; test ! -e /run"), "16");
     let log = shop.build("", &format!("{dockerfile}; printf o%s ops; exit 3")).refused(1);
     assert_has(&log, " oops\n");

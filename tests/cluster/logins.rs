@@ -153,7 +153,11 @@ fn person_of_its_group_logs_in_to_the_dashboard_and_the_command_line() {
         return;
     }
     let site = LoginSite::start(1);
-    let flags = format!("--issuer {} --client-secret-file {}", site.origin, site.files.path().join("secret").display());
+    let flags = format!(
+        "--issuer {} --scope groups --client-secret-file {}",
+        site.origin,
+        site.files.path().join("secret").display()
+    );
     let staff = site.rule(&format!("staff --role operator {flags} --claim groups=ops"));
     site.rule(&format!("chiefs --role admin {flags} --claim groups=chiefs"));
     let browser = Browser::start(&site.swarm.network);

@@ -197,7 +197,9 @@ fn backup_of_a_busy_swarm_is_restored_on_another_machine() {
     assert!(nodes.iter().all(|line| line.starts_with("m5 ") || !line.contains(" Ready")), "{nodes:?}");
     let here = fresh.skep(&["restore", "--key-file", &key, &file]).refused(1);
     assert!(here.contains("already part of a swarm"), "{here}");
-    assert_eq!(swarm_identity(&fresh)[1..4], known[1..4], "tokens and root are the same");
+    let restored = swarm_identity(&fresh);
+    assert!(restored[1] != known[1] && restored[2] != known[2], "the join tokens are new");
+    assert_eq!(restored[3], known[3], "the root is the same");
     let id = |info: &str| info.split(' ').next().map(str::to_owned);
     assert_eq!(id(&swarm_identity(&fresh)[0]), id(&known[0]), "it is the same cluster");
     let mut there = names(&fresh);

@@ -90,7 +90,7 @@ fn program_of_a_stack_gets_more_time_only_if_it_handles_its_signal() {
     };
     std::fs::write(&file, format!("services:\n{}", services.map(line).concat())).unwrap();
     machine.skep(&["stack", "deploy", "-c", &file.display().to_string(), "a"]).ok();
-    let count = |word: &str| machine.skep(&["stack", "logs", "a"]).out.matches(word).count();
+    let count = |word: &str| machine.skep(&["stack", "logs", "--grep", word, "a"]).out.matches(word).count();
     wait_for("the handlers", SOON, || (count("ready") == 3).then_some(()));
     machine.skep(&["service", "scale", "a_slow=0", "a_init=0", "a_deaf=0", "a_written=0"]).ok();
     wait_for("the end of two shutdowns", SOON, || (count("finished") == 2).then_some(()));

@@ -7,7 +7,7 @@ use std::fs;
 
 use super::machine::{on_each, skep, unpack, wait_for_rows};
 use super::routes::wait_for_routes;
-use super::stored::assert_same_answers;
+use super::stored::assert_restored_answers;
 use super::{SINCE_0_2, SINCE_0_3, fixture, fixture_text};
 use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 
@@ -72,7 +72,7 @@ fn target_of_a_release_brings_back_its_swarm_and_its_volumes() {
         } else {
             restored.ok();
         }
-        assert_same_answers(&machine, release, "swarm.txt");
+        assert_restored_answers(&machine, release);
         wait_for_rows(&machine, "departed", "/data", "the rows of departed");
         wait_for_rows(&machine, "implicit_files", "/kept", "the rows in the volume of the image");
         wait_for_routes(&machine, release);

@@ -15,6 +15,15 @@ use crate::support::{CommandResult, Machine, SOON, TestNetwork, can_run, wait_fo
 
 /// Repeats the commands in a fixture, and compares their output with that of the release.
 pub(super) fn assert_same_answers(machine: &Machine, release: &str, file: &str) {
+    compare_answers(machine, release, file, |_| false);
+}
+
+/// Like [`assert_same_answers`] for a restored swarm, which has new join tokens.
+pub(super) fn assert_restored_answers(machine: &Machine, release: &str) {
+    compare_answers(machine, release, "swarm.txt", |command| command.starts_with("swarm join-token"));
+}
+
+fn compare_answers(machine: &Machine, release: &str, file: &str, must_differ: fn(&str) -> bool) {
     let text = format!("\n{}", fixture_text(release, file));
     let questions: Vec<&str> = text.split("\n$ ").skip(1).collect();
     assert!(!questions.is_empty());
@@ -28,7 +37,10 @@ pub(super) fn assert_same_answers(machine: &Machine, release: &str, file: &str) 
         let (old, new) = (expected.trim().lines(), found.trim().lines().filter(|line| !is_added(line)));
         let is_same =
             old.clone().count() == new.clone().count() && old.zip(new).all(|(old, new)| is_same_line(old, new));
-        assert!(is_same, "skep {command}\n{release} printed:\n{expected}\nthis version prints:\n{found}");
+        assert!(
+            is_same != must_differ(command),
+            "skep {command}\n{release} printed:\n{expected}\nthis version prints:\n{found}"
+        );
     }
 }
 
@@ -101,7 +113,10 @@ fn open_data_directory(release: &str) {
     });
     wait_for_output(&machine, "web", &format!("hello from {release}"));
     if release != RELEASES[0] {
-        wait_for_output(&machine, "reader", "the password");
+        wait_for("the secret in a new task", SOON, || {
+            let shown = machine.skep(&["exec", "reader.1", "/show", "/run/secrets/password"]).out;
+            shown.contains("the password").then_some(())
+        });
     }
     if RELEASES[2..].contains(&release) {
         check_moves_and_builds(&machine, release);
@@ -155,7 +170,7 @@ fn backup_of_each_release_is_restored_whole() {
         let machine = network.machine();
         let [backup, key] = ["backup", "backup-key"].map(|name| fixture(release, name).display().to_string());
         machine.skep(&["restore", "--advertise-addr", &machine.address, "--key-file", &key, &backup]).ok();
-        assert_same_answers(&machine, release, "swarm.txt");
+        assert_restored_answers(&machine, release);
         if RELEASES[2..].contains(&release) {
             check_token(&machine, release);
         }

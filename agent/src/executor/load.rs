@@ -79,7 +79,7 @@ pub(super) async fn report(
             paths,
             has_working_tunnel,
             refused: refused_targets(runtime).await,
-            history_hours: history.and_then(|it| super::history::short_hours(it)).unwrap_or(0),
+            history_hours: history.and_then(super::history::short_hours).unwrap_or(0),
             closed_ports,
             lost_address: own_address.filter(|it| !has_address(*it)).map(|it| it.to_string()).unwrap_or_default(),
         };

@@ -65,6 +65,8 @@ pub(crate) struct DisplayPort {
     pub(crate) protocol: String,
     /// The address on which the port is open. `None` means all addresses.
     pub(crate) address: Option<IpAddr>,
+    /// Whether the port admits only the nodes and private networks.
+    pub(crate) is_private: bool,
     /// Published port on the nodes.
     pub(crate) published: u16,
     /// Port in the container.
@@ -83,7 +85,7 @@ pub(crate) fn ports(ports: &[DisplayPort]) -> String {
 
 fn follows(left: &DisplayPort, right: &DisplayPort) -> bool {
     left.protocol == right.protocol
-        && left.address == right.address
+        && (left.address, left.is_private) == (right.address, right.is_private)
         && left.published.checked_add(1) == Some(right.published)
         && left.target.checked_add(1) == Some(right.target)
 }
@@ -94,6 +96,7 @@ fn run_text(run: &[&DisplayPort]) -> Option<String> {
     let published = range(first.published, last.published);
     let target = range(first.target, last.target);
     let address = match first.address {
+        None if first.is_private => "private".to_owned(),
         None => "*".to_owned(),
         Some(IpAddr::V4(address)) => address.to_string(),
         Some(IpAddr::V6(address)) => format!("[{address}]"),
@@ -159,12 +162,14 @@ mod tests {
         let port = |protocol: &str, published, target| DisplayPort {
             protocol: protocol.to_owned(),
             address: None,
+            is_private: target == 5_432,
             published,
             target,
         };
         let cases = [
             (vec![], ""),
             (vec![port("tcp", 80, 80)], "*:80->80/tcp"),
+            (vec![port("tcp", 5_432, 5_432), port("tcp", 5_433, 5_433)], "*:5433->5433/tcp, private:5432->5432/tcp"),
             (vec![port("tcp", 8_001, 81), port("tcp", 8_000, 80), port("tcp", 8_002, 82)], "*:8000-8002->80-82/tcp"),
             (vec![port("tcp", 80, 80), port("tcp", 81, 90)], "*:80->80/tcp, *:81->90/tcp"),
             (vec![port("udp", 53, 53), port("tcp", 53, 53)], "*:53->53/tcp, *:53->53/udp"),
@@ -180,6 +185,7 @@ mod tests {
         let port = |address: &str, published| DisplayPort {
             protocol: "tcp".to_owned(),
             address: address.parse().ok(),
+            is_private: false,
             published,
             target: published,
         };

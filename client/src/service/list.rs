@@ -109,6 +109,7 @@ pub(crate) fn port_words(port: &PortConfig) -> DisplayPort {
     DisplayPort {
         protocol: protocol_word(port.protocol).to_owned(),
         address: port.bind_address,
+        is_private: port.is_private,
         published: port.published,
         target: port.target,
     }

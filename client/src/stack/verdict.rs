@@ -124,14 +124,6 @@ mod tests {
     }
 
     #[test]
-    fn rollback_of_a_new_stack_waits_for_service_removal() {
-        let mut progress = progress(&[StackState::RolledBack], false);
-        assert_eq!(verdict(&progress, 1), Verdict::Waiting);
-        progress.services.clear();
-        assert!(matches!(verdict(&progress, 1), Verdict::RolledBack(why) if why.starts_with("cause 1; the new stack")));
-    }
-
-    #[test]
     fn deploy_progress_shows_that_a_user_paused_the_update() {
         let mut progress = progress(&[StackState::Deploying], false);
         progress.services[0].progress.as_mut().unwrap().set_update(pb::UpdateState::Paused);

@@ -77,6 +77,7 @@ impl Converter<'_> {
     pub(super) fn build(&mut self, service: &Fields<'_>) -> Result<()> {
         let field = service.get("build");
         if !self.reads_builds || !field.is_set() {
+            self.declared.skips_builds |= field.is_set();
             self.no_effect(field, "only `skep stack deploy --build` builds the image");
             return Ok(());
         }

@@ -26,6 +26,8 @@ pub(super) struct Declarations {
     objects: BTreeMap<(String, String), Declaration>,
     /// The keys of the secrets that builds use.
     build_secrets: BTreeSet<String>,
+    /// Whether a build, which may use any secret, is not read.
+    pub(super) skips_builds: bool,
 }
 
 #[derive(Debug)]
@@ -110,7 +112,8 @@ impl Converter<'_> {
             std::mem::take(&mut self.declared.objects)
         {
             if !is_used {
-                if section != "secrets" || !self.declared.build_secrets.contains(&key) {
+                let is_for_build = self.declared.skips_builds || self.declared.build_secrets.contains(&key);
+                if section != "secrets" || !is_for_build {
                     self.remarks.notice(&place, format!("{key:?} has no effect: no service uses it"));
                 }
                 continue;

@@ -62,7 +62,8 @@ pub(super) fn of_refusals(service: &ServiceSummary, followers: &[pb::Follower]) 
     let advice = match followers.iter().find(is_own) {
         Some(follower) => format!("if it needs this, run `{} --allow 'reach={first}'`", follow_command(&follower.name)),
         None => format!(
-            "if it needs this, add \"{first}\" to `reach` in the x-skep of its stack; a token needs `--allow 'reach={first}'`"
+            "if it needs this, deploy with a token that has `--allow 'reach={first}'`, or as an admin with \
+             `x-skep: {{confine: true, reach: [\"{first}\"]}}`"
         ),
     };
     let title = format!("{name} is refused at {first}{more}");

@@ -73,7 +73,7 @@ pub(super) fn of_returned_copy(volume: &pb::VolumeBackup) -> Option<Finding> {
     let reason = match copy.saved_at {
         0 => format!("{} runs without the files of that copy", copy.service),
         saved_at => format!(
-            "it has writes that {} lacks; the last snapshot was {} old when the node was lost",
+            "it may have writes that {} lacks; the last snapshot was {} old when the node was lost",
             copy.service,
             duration(copy.lost_at.saturating_sub(saved_at))
         ),
@@ -91,10 +91,14 @@ pub(super) fn of_returned_copy(volume: &pb::VolumeBackup) -> Option<Finding> {
     };
     let removal = match ImageVolumeSource::parse(&volume.source) {
         Some(source) => format!(
-            "`skep volume rm $(skep volume ls -q --filter label={KEPT_SERVICE_ID}={})` on that node",
+            "`skep rm $(skep ps -aq --filter status=exited --filter label=com.docker.swarm.service.id={0}); \
+             skep volume rm $(skep volume ls -q --filter label={KEPT_SERVICE_ID}={0})` on that node",
             source.service
         ),
-        None if is_path(&volume.source) => format!("`rm -r {}` on that node", quote(&volume.source)),
+        None if is_path(&volume.source) => {
+            // The path may also hold the files of the project.
+            format!("`mv {} {}` on that node", quote(&volume.source), quote(&format!("{}.old", volume.source)))
+        }
         None => format!("`skep volume rm --node {node} {}`", quote(&volume.volume)),
     };
     let advice = format!("{ways}, or drop it with {removal}");

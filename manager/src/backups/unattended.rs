@@ -95,19 +95,19 @@ pub(super) fn is_veto(state: &State, job: &pb::BackupJob) -> bool {
 impl<'a> LostStack<'a> {
     /// Returns the restores of this data during this outage, including those of a user.
     pub(super) fn jobs(&self, state: &'a State) -> impl Iterator<Item = &'a pb::BackupJob> {
-        let is_own = |it: &pb::BackupJobVolume| self.claims.iter().any(|claim| claim.source == it.source);
-        let is_current = |job: &pb::BackupJob| !job.has_ended() || job.started_at >= self.node.status.since.0;
+        let is_own = move |it: &pb::BackupJobVolume| self.claims.iter().any(|claim| claim.source == it.source);
+        let is_current = move |job: &pb::BackupJob| !job.has_ended() || job.started_at >= self.node.status.since.0;
         let restores = state.backup_jobs().filter(|job| job.kind() == pb::BackupJobKind::Restore);
         restores.filter(move |job| is_current(job) && job.volumes.iter().any(is_own))
     }
 
     /// Returns the claims of all services on the same data.
     fn users(&self, state: &'a State) -> impl Iterator<Item = &'a DataClaim> {
-        let same = |own: &&'a DataClaim| {
+        let same = move |own: &&'a DataClaim| {
             let id = own.mark.id;
             state.claims().on_source(&own.source).filter(move |it| it.mark.id == id && it.node == self.node.id)
         };
-        self.claims.iter().flat_map(same).filter(|it| state.claimant(it).is_some())
+        self.claims.iter().flat_map(same).filter(move |it| state.claimant(it).is_some())
     }
 
     /// Returns the tasks that may still write the data.

@@ -42,7 +42,7 @@ pub(crate) mod notices;
 pub(crate) mod objects;
 mod order;
 pub mod ports;
-mod progress;
+pub mod progress;
 mod race;
 mod recover_after;
 pub mod restored_data;

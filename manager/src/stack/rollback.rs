@@ -68,6 +68,13 @@ fn fault_of(target: &pb::StackRevision) -> Option<&'static str> {
 /// How a user ends the confinement that a rollback keeps.
 const RELEASE: &str = "\"x-skep: {confine: false}\" in a deploy releases it";
 
+/// Returns the revision that a rollback to `target` adds.
+fn restoring(target: &pb::StackRevision, now: Moment) -> pb::StackRevision {
+    let (origin, dependencies) = (pb::StackOrigin::Rollback.into(), target.dependencies.clone());
+    let (restores, commit) = (target.number, target.commit.clone());
+    pb::StackRevision { created_at: now.0, origin, restores, commit, dependencies, ..Default::default() }
+}
+
 /// Plans the changes that restore the services of the target revision. The optional argument
 /// `ended` is the outcome to record for the current revision.
 pub(super) fn restore(
@@ -141,12 +148,8 @@ pub(super) fn restore(
     if let Some(ended) = &mut ended {
         ended.message.extend(notices.iter().flat_map(|notice| ["; ", notice.as_str()]));
     }
-    let (origin, dependencies) = (pb::StackOrigin::Rollback.into(), target.dependencies.clone());
-    let (restores, commit) = (target.number, target.commit.clone());
-    let revision =
-        pb::StackRevision { created_at: now.0, origin, restores, commit, dependencies, ..Default::default() };
     let is_automatic = ended.is_some();
-    let mut transaction = draft.finish(revision, ended);
+    let mut transaction = draft.finish(restoring(target, now), ended);
     mark_as_rollback(state, &mut transaction.changes, is_automatic);
     transaction
 }

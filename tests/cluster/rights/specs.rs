@@ -44,7 +44,7 @@ fn deployer_stays_within_its_stack_unless_an_admin_allows_more() {
     root(&machine, "config create shop_settings -");
     let proxy = root(&machine, "network create -d overlay proxy").trim().to_owned();
     let other = root(&machine, &format!("service create -d --name shop_eu_db {IN_SHOP}_eu --replicas 0 skep/hello"));
-    let ci = User::new(&machine, "ci --role deployer --stack shop");
+    let ci = User::new(&machine, "ci --role deployer --confine=false --stack shop");
     let parts = "volumes: {a: , b: {name: 'shop_b-{{.Task.Slot}}'}}\nconfigs: {c: {content: text}}";
     ci.skep(&ci.deploy("shop", &file("volumes: ['a:/a', 'b:/b', /d], ports: ['80:80'], configs: [c]", parts))).ok();
 
@@ -73,8 +73,10 @@ fn deployer_stays_within_its_stack_unless_an_admin_allows_more() {
     let parts = "networks: {lasting: {external: true}}\nconfigs: {shop_c: {external: true}}";
     ci.skep(&ci.deploy("shop", &file("networks: [lasting], configs: [shop_c]", parts))).ok();
 
-    let trusted =
-        User::new(&machine, "trusted --role deployer --stack shop --allow network=proxy,secret=key,bind=/etc");
+    let trusted = User::new(
+        &machine,
+        "trusted --role deployer --confine=false --stack shop --allow network=proxy,secret=key,bind=/etc",
+    );
     let parts = "networks: {proxy: {external: true}}\nsecrets: {key: {external: true}}";
     trusted.skep(&ci.deploy("shop", &file("networks: [proxy], secrets: [key], volumes: ['/etc:/e:ro']", parts))).ok();
     trusted.lacks("service update -d --mount-add type=bind,src=/etc/link,dst=/l shop_web", "--allow bind=/etc/link");
@@ -92,7 +94,7 @@ fn volumes_of_a_removed_stack_keep_their_owner() {
     let machine = network.machine();
     machine.init();
     let with_volume = |key: &str| file(&format!("volumes: ['{key}:/v']"), &format!("volumes: {{{key}: }}"));
-    let ci = User::new(&machine, "ci --role deployer --stack shop");
+    let ci = User::new(&machine, "ci --role deployer --confine=false --stack shop");
     for (stack, key) in [("shop_eu", "data"), ("shop", "db_data")] {
         root(&machine, &ci.deploy(stack, &with_volume(key)));
         root(&machine, &format!("service scale {stack}_web=1"));
@@ -104,7 +106,7 @@ fn volumes_of_a_removed_stack_keep_their_owner() {
 
     ci.lacks(&ci.deploy("shop", &with_volume("eu_data")), "--allow volume=shop_eu_data");
     ci.skep(&ci.deploy("shop", &with_volume("db_data"))).ok();
-    let owner = User::new(&machine, "owner --role deployer --stack shop_eu");
+    let owner = User::new(&machine, "owner --role deployer --confine=false --stack shop_eu");
     owner.skep(&owner.deploy("shop_eu", &with_volume("data"))).ok();
 }
 
@@ -116,7 +118,7 @@ fn deployer_cannot_change_a_config_that_a_privileged_spec_may_use_again() {
     let network = TestNetwork::new();
     let machine = network.machine();
     machine.init();
-    let ci = User::new(&machine, "ci --role deployer --stack shop");
+    let ci = User::new(&machine, "ci --role deployer --confine=false --stack shop");
     let script = machine.scratch("script");
     std::fs::write(&script, "other").unwrap();
     let change = format!("config update -d script {}", script.display());

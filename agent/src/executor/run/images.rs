@@ -26,9 +26,9 @@ impl RuntimeExecutor {
             let credentials = self.supervisor.manager.login(order.task, name.registry()).await;
             if let Err(error) = self.registries.resolve(&name, credentials.as_ref()).await {
                 let source =
-                    if error.needs_login() { MissingImage::Login(error) } else { MissingImage::Registry(error) };
+                    if error.needs_login() { UnprovenImage::Login(error) } else { UnprovenImage::Registry(error) };
                 return Err(ExecError {
-                    action: "use the image of another stack",
+                    action: "check the right to an image",
                     kind: FaultKind::Task,
                     source: Box::new(source),
                 });
@@ -154,6 +154,15 @@ fn image_to_pull(container: &ContainerSpec, has_name: bool) -> Option<Result<Ima
         None if has_name => None,
         None => Some(parse_reference(container.fallback_image())),
     }
+}
+
+/// The registry has not confirmed that a task may use an image.
+#[derive(Debug, thiserror::Error)]
+enum UnprovenImage {
+    #[error("the image of another stack needs the consent of its registry")]
+    Registry(#[source] RegistryError),
+    #[error("the image of another stack needs a login; run `skep login`, and deploy with `--with-registry-auth`")]
+    Login(#[source] RegistryError),
 }
 
 /// The image of a task is missing and cannot be pulled.

@@ -88,8 +88,8 @@ impl NodeNetworks {
                     let dns_fault = names.serve(if is_cut_off { Vec::new() } else { routes.zones() });
                     is_isolated &= is_cut_off;
                     self.configure_edge(&routes, &mut tasks, &mut check, (dns_fault.clone(), is_isolated)).await;
-                    let others = self.0.wanted.lock().view.edge_peers().others.into_values();
-                    let others = Vec::from_iter(others.filter_map(|(address, is_up)| is_up.then_some(address)));
+                    let others = self.0.wanted.lock().view.edge_peers().following(usize::MAX);
+                    let others = Vec::from_iter(others.into_iter().map(|(_, address)| address));
                     tokio::select! {
                         () = edge.changed.notified() => {}
                         () = check.progress() => {}
