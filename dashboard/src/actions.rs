@@ -8,8 +8,8 @@ use axum::http::StatusCode;
 use axum::{Extension, Form};
 use maud::{Markup, html};
 use serde::Deserialize;
-use skep_proto::model::Moment;
 use skep_proto::model::data_mark::is_wait_for_data;
+use skep_proto::model::{Moment, ServiceSpec};
 use skep_proto::pb::followers_client::FollowersClient;
 use skep_proto::pb::{self, ApiRole, Availability, DataChoice, FollowerAction, SpecOutcome, UpdateAction};
 use tonic::Status;
@@ -18,9 +18,9 @@ use crate::client::{UserClient, explain, http_status, is_outage, reference, with
 use crate::html::{encode, now_ms, quote, sentence, url};
 use crate::layout::WebPage;
 use crate::server::Visitor;
-use crate::summary::word;
+use crate::summary::{ServiceSummary, word};
 use crate::view::ClusterView;
-use crate::{diff, drain, recovery};
+use crate::{diff, drain, recovery, rollback};
 
 /// After this time, the user reads that the result of a change is unknown.
 const CHANGE_TIME_MAX: Duration = Duration::from_secs(30);
@@ -80,11 +80,7 @@ impl PageAction {
             }
             Self::Rollback => ("Roll back", "service rollback", "The service changes as follows:"),
             Self::Run => ("Run", "service run", "A new run of the job starts now."),
-            Self::RollbackStack => (
-                "Roll back",
-                "stack rollback",
-                "All later changes of its services are undone. Newer services are removed.",
-            ),
+            Self::RollbackStack => ("Roll back", "stack rollback", "All later changes of its services are undone."),
             Self::Drain => {
                 ("Drain", "node update --availability drain", "The node runs no tasks until you activate it.")
             }
@@ -179,6 +175,8 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
     let details = match action {
         PageAction::Drain => drain::effects(view, name).await?,
         PageAction::Recover => recovery::effects(view, name).await?,
+        PageAction::RollbackStack => rollback::effects(view, name, to).await?,
+        PageAction::Scale => writer_warning(view.service(name).await?),
         PageAction::Rollback => failed_versions(&history, to)?,
         _ if action.is_for_data() => data_choices(view, name, action == PageAction::UseCopy).await?,
         _ if action.is_for_follower() => follower_fields(view, action, name).await,
@@ -221,6 +219,19 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
         }
     };
     Ok(WebPage { is_static: true, ..WebPage::new(label, body) })
+}
+
+/// Warns before a service with one replica and data gets a second one.
+fn writer_warning(service: ServiceSummary) -> Markup {
+    let spec = ServiceSpec::try_from(service.spec).ok().filter(|_| service.desired == 1);
+    html! {
+        @if let Some(mount) = spec.as_ref().and_then(|spec| spec.task.writable_mounts().next()) {
+            .banner.warning { p {
+                "It writes to " code { (mount.target) } ". A second replica writes the same files at once, or starts "
+                "without them. A database survives neither."
+            } }
+        }
+    }
 }
 
 /// Names the failed versions that a rollback passes over. Refuses a failed version as the target.
@@ -321,8 +332,8 @@ async fn call(client: &UserClient, action: PageAction, name: String, form: Actio
             return Ok(plan.steps.into_iter().map(|step| step.notice).filter(|notice| !notice.is_empty()).collect());
         }
         PageAction::Drain | PageAction::Activate => {
-            if action == PageAction::Drain && form.move_volumes {
-                drain::move_volumes(client, &name).await?;
+            if action == PageAction::Drain && form.move_volumes && drain::begin_moves(client, &name).await? {
+                return Ok(vec!["the volumes are moving, and the node is drained when they have arrived".to_owned()]);
             }
             let node = control.get_node(reference(&name)).await?.into_inner().node.unwrap_or_default();
             let (version, mut spec) = (node.meta.unwrap_or_default().version, node.spec.unwrap_or_default());

@@ -1,27 +1,22 @@
 //! Shows what a drain will stop, and moves the volumes of a node before it.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use maud::{Markup, html};
 use skep_proto::model::{Node, Placement};
 use skep_proto::pb::service_spec::Mode;
 use skep_proto::pb::volumes_client::VolumesClient;
 use skep_proto::pb::{self, VolumeMovePhase as Phase};
-use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use crate::client::UserClient;
-use crate::html::shorten;
+use crate::html::{shorten, size};
+use crate::summary::word;
 use crate::view::ClusterView;
 
-/// After this time, the moves go on alone, and the user must repeat the drain.
-const MOVE_TIME_MAX: Duration = Duration::from_secs(25);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
 /// Names the services that have tasks on a node, and the data for which they will wait.
-pub(crate) async fn effects(view: &ClusterView<'_>, word: &str) -> Result<Markup, Status> {
-    let id = view.node(word).await?.id;
+pub(crate) async fn effects(view: &ClusterView<'_>, node: &str) -> Result<Markup, Status> {
+    let id = view.node(node).await?.id;
     let selection = pb::ListTasksRequest { nodes: vec![id.clone()], only_live: true, ..Default::default() };
     let (tasks, services, nodes, data) =
         tokio::try_join!(view.tasks(selection), view.services(), view.node_entries(), view.bound_data(&id))?;
@@ -56,25 +51,32 @@ fn can_move(spec: &pb::ServiceSpec, nodes: &[Node]) -> bool {
         && Placement::try_from(rules).is_ok_and(|rules| nodes.iter().any(|node| rules.allows(node)))
 }
 
-/// Moves the volumes that tie services to a node, and waits. The node stays active meanwhile, so that
-/// the services can start there again after a failure.
-pub(crate) async fn move_volumes(client: &UserClient, node: &str) -> Result<(), Status> {
-    let deadline = Instant::now() + MOVE_TIME_MAX;
-    let mut volumes = VolumesClient::new(client.channel());
-    let states = |reply: pb::VolumeMoves| Vec::from_iter(reply.moves.into_iter().filter_map(|entry| entry.state));
-    let request = pb::MoveVolumesRequest { source: node.to_owned(), ..Default::default() };
-    let begun = states(volumes.move_volumes(request).await?.into_inner());
-    while Instant::now() < deadline {
-        let mut moves = states(volumes.list_volume_moves(pb::ListVolumeMovesRequest {}).await?.into_inner());
-        moves.retain(|it| begun.iter().any(|own| own.id == it.id));
-        if let Some(failed) = moves.iter().find(|it| it.is_target_done && !it.error.is_empty()) {
-            let names = failed.volumes.join(", ");
-            return Err(Status::aborted(format!("failed to move {names}: {}; the node is not drained", failed.error)));
+/// Begins to move the volumes that tie services to a node. Returns whether there are any; the leader then drains it.
+pub(crate) async fn begin_moves(client: &UserClient, node: &str) -> Result<bool, Status> {
+    let request = pb::MoveVolumesRequest { source: node.to_owned(), drains: true, ..Default::default() };
+    Ok(!VolumesClient::new(client.channel()).move_volumes(request).await?.into_inner().moves.is_empty())
+}
+
+/// Shows the moves from a node that are under way, and the failed ones whose volumes it still has.
+pub(crate) async fn moves(view: &ClusterView<'_>, node: &str) -> Markup {
+    let reply = VolumesClient::new(view.client.channel()).list_volume_moves(pb::ListVolumeMovesRequest {}).await;
+    let all = reply.map(|it| it.into_inner().moves).unwrap_or_default();
+    let all = Vec::from_iter(all.iter().filter_map(|entry| Some((entry, entry.state.as_ref()?))));
+    let is_last =
+        |it: &pb::VolumeMove| all.iter().all(|(_, other)| other.volumes != it.volumes || other.version <= it.version);
+    html! {
+        @for (entry, it) in all.iter().filter(|(entry, it)| entry.source_name == node && is_last(it)) {
+            @let what = format!("{} to {}", it.volumes.join(", "), entry.target_name);
+            @match it.phase() {
+                Phase::Committed => {}
+                Phase::Failed => .banner.warning { p {
+                    "Failed to move " (what) ": " (it.error) "." @if it.drains { " The node was not drained." }
+                } },
+                _ => .banner { p {
+                    "Moving " (what) " (" (word(it.phase())) ", " (size(it.total_bytes)) ")."
+                    @if it.drains { " The node is drained afterwards." }
+                } },
+            }
         }
-        if moves.iter().filter(|it| it.phase() == Phase::Committed && it.is_target_done).count() == begun.len() {
-            return Ok(());
-        }
-        sleep(POLL_INTERVAL).await;
     }
-    Err(Status::aborted("the volumes are still moving, so the node is not drained yet; drain it again in a while"))
 }

@@ -27,6 +27,7 @@ mod pages;
 mod past_chart;
 mod problems;
 mod recovery;
+mod rollback;
 mod server;
 mod session;
 mod summary;

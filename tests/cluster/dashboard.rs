@@ -131,7 +131,8 @@ fn browser_takes_the_volumes_along_in_a_drain() {
     browser.type_into("input[@name='move_volumes']", " ");
     browser.see(&format!("drain {first} --move-volumes"));
     browser.click("dialog", "Drain");
-    browser.see("accepted the change");
+    browser.see("drained when they have arrived");
+    browser.see("Activate");
     wait_for_value("both lines", 2, || machine.skep(&["exec", "db", "cat", "/data/nodes"]).out.lines().count());
 }
 
@@ -234,8 +235,12 @@ fn failed_deploy_leads_to_its_logs_and_changes(browser: &Browser<'_>, machine: &
     browser.see("sold-42");
     browser.open(&format!("{LOCAL}/ui/stacks/shop/history"));
     browser.see("Target=/cache");
+    std::fs::write(&file, "services: {api: {image: box, stop_grace_period: 1ms, command: sleep 700}}").unwrap();
+    machine.skep(&["stack", "deploy", "-d", "-c", &file, "shop"]).ok();
+    browser.see("Revision 4");
     browser.click("header", "Roll back");
-    browser.see("Roll back shop to revision 1?");
+    browser.see("Roll back shop to revision 3?");
+    browser.see("It changes service shop_api");
     skep(machine, "stack rm shop");
 }
 

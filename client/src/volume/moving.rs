@@ -49,7 +49,8 @@ pub(super) async fn run(daemon: &Daemon, flags: &VolumeMoveFlags) -> anyhow::Res
         return print(&format!("{}\n", flags.volume)).map(|()| Exit::Done);
     }
     let (source, target) = (flags.from.clone().unwrap_or_default(), flags.to.clone().unwrap_or_default());
-    let started = daemon.volumes().move_volumes(pb::MoveVolumesRequest { volume, source, target }).await?;
+    let started =
+        daemon.volumes().move_volumes(pb::MoveVolumesRequest { volume, source, target, drains: false }).await?;
     print(&format!("{}\n", flags.volume))?;
     wait(daemon, started.into_inner().moves, (&flags.wait, deadline), "").await
 }

@@ -57,6 +57,7 @@ pub(super) async fn show(view: &ClusterView<'_>, id: &str) -> Result<WebPage, St
     found.extend(view.recoveries().await.iter().filter(|it| it.node_name == node.name()).map(problems::of_recovery));
     let body = html! {
         (problems::list(found))
+        (crate::drain::moves(view, node.name()).await)
         (facts(&[
             ("Role", html! { span.role { (node.role()) } }),
             ("Availability", word(node.spec.availability()).render()),

@@ -20,7 +20,7 @@ use crate::html::{
 use crate::layout::WebPage;
 use crate::summary::{ServiceSummary, revision_state};
 use crate::view::ClusterView;
-use crate::{chart, diff, logs, problems};
+use crate::{chart, diff, logs, problems, rollback};
 
 /// Maximum number of services for which a page makes one call each. A larger stack has no common
 /// charts and differences; the pages of its services have them.
@@ -31,6 +31,9 @@ const CALLS_MAX: usize = 16;
 
 /// Maximum number of updates on a page, and of differences in a revision. Further ones are left out.
 const DETAILS_MAX: usize = 10;
+
+/// The page has this much of the end of a build's log, because it refreshes itself.
+const LOG_BYTES_MAX: usize = 32 << 10;
 
 #[derive(Default)]
 struct StackSummary {
@@ -64,6 +67,9 @@ impl StackSummary {
             }
             Some(tone @ (Tone::Bad | Tone::Warning)) => Badge(tone, "Degraded"),
             Some(Tone::Busy) => Badge(Tone::Busy, "In progress"),
+            _ if self.follower.iter().flat_map(|it| &it.stacks).any(pb::FollowedStack::has_failed) => {
+                Badge(Tone::Warning, "Commit failed")
+            }
             _ if self.services.iter().any(|service| service.is_asleep) => Badge(Tone::Idle, "Asleep"),
             Some(Tone::Good) => Badge(Tone::Good, "Running"),
             Some(Tone::Idle) | None => Badge(Tone::Idle, "Stopped"),
@@ -113,6 +119,7 @@ async fn read(view: &ClusterView<'_>) -> Result<BTreeMap<String, StackSummary>, 
 async fn branch(view: &ClusterView<'_>, follower: &pb::Follower) -> Markup {
     let Some(entry) = follower.stacks.first() else { return Markup::default() };
     let log = view.follower_log(&entry.stack).await.unwrap_or_else(|| entry.log.clone());
+    let log = &log[log.ceil_char_boundary(log.len().saturating_sub(LOG_BYTES_MAX))..];
     let is_open = entry.has_failed() || entry.state() == pb::FollowState::Deploying;
     let commit = html! { code { (entry.short_commit()) } " by " (entry.author) ": " (entry.state_text()) };
     let steering = html! {
@@ -134,7 +141,10 @@ async fn branch(view: &ClusterView<'_>, follower: &pb::Follower) -> Markup {
         ("Follower", steering),
         ("Variables", variables),
         ("Built on", follower.manager.render()),
-        ("Log", html! { @if !log.is_empty() { details open[is_open] { summary { "Output" } pre { (log) } } } }),
+        (
+            "Log",
+            html! { @if !log.is_empty() { details open[is_open] { summary { "Output" } .output { pre { (log) } } } } },
+        ),
     ])
 }
 
@@ -173,8 +183,8 @@ pub(super) async fn show(view: &ClusterView<'_>, name: &str, tab: Tab) -> Result
         Tab::Logs => logs::widget(&view.query, &names),
         Tab::History => history(view, name, &stack).await,
     };
-    let target = stack.revisions.iter().rev().skip(1).find(|revision| revision.state() == pb::StackState::Completed);
-    let actions = target.map(|to| PageAction::RollbackStack.button_to(view, name, to.number)).unwrap_or_default();
+    let target = rollback::target(&stack.revisions);
+    let actions = target.map(|to| PageAction::RollbackStack.button_to(view, name, to)).unwrap_or_default();
     let actions = html! { (stack.confinement()) (stack.pause()) (actions) };
     let parents = html! { a href="/ui/stacks" { "Stacks" } };
     Ok(WebPage {
@@ -249,7 +259,7 @@ async fn history(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Ma
                     }
                     small.end {
                         @if next.is_none() { "Current" }
-                        @else if !matches!(revision.state(), pb::StackState::Failed | pb::StackState::RolledBack) {
+                        @else if !matches!(revision.shown_state(), pb::StackState::Failed | pb::StackState::RolledBack) {
                             (PageAction::RollbackStack.button_to(view, name, revision.number))
                         }
                     }

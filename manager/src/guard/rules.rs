@@ -91,7 +91,7 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Control/RunJob" | "Control/RebalanceService" => Operate, service_ref, _;
         "Control/RebindData" => Deploy, service_ref, rebound;
         "Control/RollbackService" | "Control/ControlUpdate" => Restore, service_ref, service;
-        "Control/RollbackStack" => Restore, stack_ref, plan;
+        "Control/GetRollbackPlan" | "Control/RollbackStack" => Restore, stack_ref, plan;
         "Control/CreateService" => Deploy, creation, created;
         "Control/RemoveService" | "Control/CreateObject" => Deploy, _, _;
         "Control/UpdateObject" | "Control/AddObjectVersion" | "Control/RemoveObject" => Deploy, object_ref, _;

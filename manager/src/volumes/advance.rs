@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use skep_proto::model::stop::stop_time_max;
 use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
-use skep_proto::model::{Moment, MovePhase, NodeId, NodeState, VolumeMove};
+use skep_proto::model::{Availability, Moment, MovePhase, NodeId, NodeSpec, NodeState, VolumeMove};
 use skep_proto::pb;
 
 use super::Handover;
-use super::start::VolumeGroup;
+use super::start::{VolumeGroup, check_complete};
 use crate::store::{Change, State};
 
 /// A move fails if it makes no progress for this long. The nodes notice a silent connection much
@@ -45,12 +45,23 @@ pub fn advance(state: &State, it: &VolumeMove, (now, led_since): (Moment, Moment
         MovePhase::Stopping if has_daemons && tasks.iter().any(|task| task.desired.is_live()) => {
             Handover::Move(it).stop(state, &tasks)
         }
-        MovePhase::Copying if it.is_target_done => set(it.in_phase(MovePhase::Committed)),
+        MovePhase::Copying if it.is_target_done => {
+            // The drain is first, because the commit changes the version of the node.
+            drain(state, it).into_iter().chain(set(it.in_phase(MovePhase::Committed))).collect()
+        }
         _ if now.since(since) > limit => set(
             it.failed(format!("it made no progress for {} minutes; see the logs of both nodes", limit.as_secs() / 60))
         ),
         _ => Vec::new(),
     }
+}
+
+/// Returns the drain that comes with the commit of a move, if the source then has no data that a service needs.
+fn drain(state: &State, it: &VolumeMove) -> Option<Change> {
+    let source = state.node(it.source).filter(|_| it.drains)?;
+    check_complete(state, source, std::slice::from_ref(it)).ok()?;
+    let spec = NodeSpec { availability: Availability::Drain, ..source.spec.clone() };
+    Some(Change::SetNodeSpec { node: source.id, if_version: source.meta.version, spec })
 }
 
 /// Returns whether a queued move must wait for another one. A node works on one move at a time, so

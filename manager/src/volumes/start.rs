@@ -10,6 +10,7 @@ use super::{Handover, MoveError, check_room};
 use crate::backups::is_replaced;
 use crate::data::explain::bound_data;
 use crate::data::{DataView, is_tied_to_data};
+use crate::feature::SAFE_DEFAULTS;
 use crate::requests::{FreeDisks, lookup};
 use crate::store::{State, VolumeUser};
 
@@ -87,12 +88,12 @@ pub(super) fn start_with_sizes(
             target => target.map_err(refusal(name))?,
         };
         sizes.free.take(target, sizes.of(&group.volumes));
-        moves.push(VolumeMove::new(
-            VolumeMoveId::new(seed.draw()),
-            source.id,
-            target,
-            group.volumes.into_iter().collect(),
-        ));
+        let new = VolumeMove::new(VolumeMoveId::new(seed.draw()), source.id, target, Vec::from_iter(group.volumes));
+        moves.push(VolumeMove { drains: request.drains, ..new });
+    }
+    if request.drains && (state.feature_level() < SAFE_DEFAULTS || moves.iter().any(|it| !it.drains)) {
+        let reason = "another move or an upgrade is under way; drain the node afterwards";
+        return Err(refusal(&format!("data of node {}", source.description.hostname))(reason.to_owned()));
     }
     if is_whole_node {
         check_complete(state, source, &moves)?;
@@ -102,7 +103,7 @@ pub(super) fn start_with_sizes(
 }
 
 /// Refuses a drain that would stop a service whose data stays on the node.
-fn check_complete(state: &State, source: &Node, moves: &[VolumeMove]) -> Result<(), MoveError> {
+pub(super) fn check_complete(state: &State, source: &Node, moves: &[VolumeMove]) -> Result<(), MoveError> {
     let mut left = state.claims_needed_on(source.id);
     left.retain(|claim| !state.is_member(claim) && !moves.iter().any(|it| it.volumes.contains(&claim.source)));
     if left.is_empty() {

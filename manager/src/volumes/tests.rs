@@ -95,9 +95,18 @@ impl MoveBed {
     }
 
     fn request(&mut self, [volume, source, target]: [&str; 3]) -> Result<Vec<VolumeMove>, String> {
-        let request = pb::MoveVolumesRequest { volume: volume.into(), source: source.into(), target: target.into() };
+        let request = pb::MoveVolumesRequest {
+            volume: volume.into(),
+            source: source.into(),
+            target: target.into(),
+            drains: false,
+        };
+        self.begin(&request)
+    }
+
+    fn begin(&mut self, request: &pb::MoveVolumesRequest) -> Result<Vec<VolumeMove>, String> {
         let (able, seed) = ((1..=3).map(node_id).collect(), self.world.seed());
-        let (moves, _) = start(&self.world.state, &request, &able, seed).map_err(|error| error.to_string())?;
+        let (moves, _) = start(&self.world.state, request, &able, seed).map_err(|error| error.to_string())?;
         let new = moves.iter().filter(|it| it.version == 0);
         self.world.apply(new.map(|it| Change::SetVolumeMove(Box::new(it.clone()))).collect());
         Ok(moves)
@@ -215,6 +224,27 @@ impl MoveBed {
     fn listing(&self) -> Vec<String> {
         let line = |it: pb::ClusterVolume| format!("{} {} {} {}", it.name, it.node_name, it.state, it.users.join(","));
         cluster_volumes(&self.world.state, &BTreeMap::new()).into_iter().map(line).collect()
+    }
+}
+
+#[test]
+fn last_move_drains_its_source_unless_another_one_has_failed() {
+    use skep_proto::model::Availability::{Active, Drain};
+    for (fails, expected) in [(false, Drain), (true, Active)] {
+        let mut bed = MoveBed::new();
+        bed.add_volumes(1, &["other"]);
+        bed.world.create(mounting("other", SINGLE, &["other"]));
+        bed.settle();
+        let availability = |bed: &MoveBed| bed.world.state.node(node_id(1)).unwrap().spec.availability;
+        let moves = bed.begin(&pb::MoveVolumesRequest { source: "n1".into(), drains: true, ..Default::default() });
+        let first = bed.world.state.volume_moves().find(|it| it.id == moves.as_ref().unwrap()[0].id).unwrap().clone();
+        if fails {
+            bed.world.apply(vec![Change::SetVolumeMove(Box::new(first.failed("no room".into())))]);
+        }
+        bed.run_until(|it| it.phase == MovePhase::Committed);
+        assert_eq!(availability(&bed), Active);
+        bed.settle();
+        assert_eq!(availability(&bed), expected);
     }
 }
 

@@ -26,6 +26,7 @@ impl TryFrom<pb::VolumeMove> for VolumeMove {
             error: wire.error,
             updated_at: Moment(wire.updated_at),
             stopped_slots: wire.stopped_slots,
+            drains: wire.drains,
         })
     }
 }
@@ -47,6 +48,7 @@ impl From<&VolumeMove> for pb::VolumeMove {
             error: it.error.clone(),
             updated_at: it.updated_at.0,
             stopped_slots: it.stopped_slots.clone(),
+            drains: it.drains,
         }
     }
 }

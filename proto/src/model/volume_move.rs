@@ -51,6 +51,8 @@ pub struct VolumeMove {
     pub updated_at: Moment,
     /// The slots whose tasks the move has stopped, as `SERVICE.SLOT`.
     pub stopped_slots: Vec<String>,
+    /// Whether the commit drains the source, unless other data still ties a service to it.
+    pub drains: bool,
 }
 
 impl VolumeMove {
@@ -72,6 +74,7 @@ impl VolumeMove {
             error: String::new(),
             updated_at: Moment(0),
             stopped_slots: Vec::new(),
+            drains: false,
         }
     }
 

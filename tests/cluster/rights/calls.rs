@@ -28,7 +28,7 @@ const CALLS: [(&str, &str); 5] = [
         "CreateSnapshots CheckSnapshots \
          UpdateService RetryCertificate PauseRoutes ResumeRoutes \
          ScaleService RestartService RunJob RebalanceService RollbackService ControlUpdate RollbackStack \
-         Followers/ControlFollower",
+         GetRollbackPlan Followers/ControlFollower",
     ),
     (
         "deployer",

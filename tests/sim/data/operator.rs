@@ -118,7 +118,12 @@ fn random_move(rng: &mut SimRng, state: &State, target: Option<NodeId>) -> Optio
     let local: Vec<_> = volumes.filter(|(_, (_, kind))| **kind == DataKind::Local).collect();
     let (source, (volume, _)) = rng.pick(&local)?;
     let target = target.filter(|_| rng.chance(500)).map(|node| node.to_string()).unwrap_or_default();
-    Some(DataRequest::Move(pb::MoveVolumesRequest { volume: volume.clone(), source: source.to_string(), target }))
+    Some(DataRequest::Move(pb::MoveVolumesRequest {
+        volume: volume.clone(),
+        source: source.to_string(),
+        target,
+        drains: false,
+    }))
 }
 
 /// Takes a way out for a task that waits.

@@ -386,6 +386,13 @@ impl Control for ControlService {
         Ok(Response::new(warnings.add_to(stack::apply(&self.store, &request).await?)))
     }
 
+    async fn get_rollback_plan(&self, request: Request<pb::RollbackStackRequest>) -> RpcResult<pb::StackPlan> {
+        let request = self.authorize(request)?;
+        let mut plan = stack::plan_restore(&self.store.read(), &request)?.plan;
+        plan.steps.iter_mut().for_each(|step| (step.before, step.after) = (None, None));
+        Ok(Response::new(plan))
+    }
+
     async fn rollback_stack(&self, request: Request<pb::RollbackStackRequest>) -> RpcResult<pb::StackPlan> {
         Ok(Response::new(stack::restore(&self.store, &self.authorize(request)?).await?))
     }

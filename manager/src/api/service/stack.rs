@@ -83,11 +83,12 @@ async fn remember_notices(store: &Store, stack: &str, ids: &[u64]) {
 
 pub(super) async fn restore(store: &Store, request: &pb::RollbackStackRequest) -> Result<pb::StackPlan, ApiError> {
     let _awake = store.wake_stack(&request.name).await;
-    let plan = |state: &State| {
-        let planned = rollback::rollback(state, request, sys::now(), sys::seed())?;
-        Ok(deploys::explain_rollback(state, &request.name, planned))
-    };
-    propose_stack(store, ("roll back", &request.name), plan).await
+    propose_stack(store, ("roll back", &request.name), |state| plan_restore(state, request)).await
+}
+
+pub(super) fn plan_restore(state: &State, request: &pb::RollbackStackRequest) -> Result<StackTransaction, ApiError> {
+    let planned = rollback::rollback(state, request, sys::now(), sys::seed())?;
+    Ok(deploys::explain_rollback(state, &request.name, planned))
 }
 
 pub(super) async fn remove(store: &Store, name: &str) -> Result<(), ApiError> {

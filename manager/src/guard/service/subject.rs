@@ -30,7 +30,7 @@ fn name_field(method: &str) -> Option<(&'static str, &'static [u32])> {
         "GetStackPlan" | "DeployStack" => ("stack", &[1, 1]),
         "UpdateObject" | "RemoveObject" | "AddObjectVersion" => ("object", &[2]),
         "RunJob" | "ControlUpdate" | "RebindData" => ("service", &[1]),
-        "DeployCompose" | "RollbackStack" | "RemoveStack" | "ListStackVolumes" => ("stack", &[1]),
+        "DeployCompose" | "GetRollbackPlan" | "RollbackStack" | "RemoveStack" | "ListStackVolumes" => ("stack", &[1]),
         "UpdateNode" | "RemoveNode" => ("node", &[1]),
         "CreateApiToken" | "RemoveApiToken" => ("token", &[1]),
         "CreateLoginRule" => ("token", &[1, 7]),
