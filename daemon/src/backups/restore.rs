@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use skep_backup::Meter;
 use skep_engine::container::{ContainerState, Containers};
+use skep_proto::model::backup::NOTHING_REPLACED;
 use skep_proto::pb;
 
 use super::install::{Installation, RestoredCopy, install};
@@ -84,7 +85,7 @@ impl BackupWorker {
                 Some(loss) => {
                     let name = blocking(move || copy.set_aside()).await?;
                     let place = format!("{name} on node {node}");
-                    return Err(refused(format!("nothing was replaced, and the intact files are in {place}; {loss}")));
+                    return Err(refused(format!("{NOTHING_REPLACED} {place}; {loss}")));
                 }
             }
         }

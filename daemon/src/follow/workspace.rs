@@ -126,9 +126,9 @@ impl Workspace {
         let pb::FollowerSecrets { env_files, env_sources, .. } = secrets;
         (self.folder, self.commit) = (spec.folder.clone(), commit.to_owned());
         let changed_variables = order.changed_variables.clone();
-        // A new variable is no occasion for the newer content of a tag.
+        // A new variable or setting is no occasion for the newer content of a tag.
         let resolves = match spec.resolve_image.as_str() {
-            "" | "always" if !changed_variables.is_empty() => "changed",
+            "" | "always" if !changed_variables.is_empty() || !order.commit.is_empty() => "changed",
             written => written,
         };
         self.input = pb::FollowerInput { follower: follower.name.clone(), env_files, env_sources, changed_variables };

@@ -121,6 +121,8 @@ fn obstacle(state: &State, job: &pb::BackupJob, silent: &BTreeSet<String>) -> Op
         Some(format!("node {host} is down or was removed"))
     } else if let Some(node) = returned.filter(|_| matches!(job.phase(), Phase::Queued | Phase::Running)) {
         Some(format!("node {} has returned, so its services keep their newer data", node.description.hostname))
+    } else if super::unattended::is_withdrawn(state, job) {
+        Some("a user has paused or drained the lost node".to_owned())
     } else if job.kind() == Kind::Snapshot && job.volumes.iter().any(has_other_data) {
         Some("the volume was restored meanwhile".to_owned())
     } else if job.volumes.iter().any(has_old_command) {

@@ -116,7 +116,9 @@ impl LostNode {
 
     /// Returns the names of the records whose data services need. Some of them only read it.
     pub(super) fn records(&self, state: &State) -> Vec<String> {
-        let written = self.claims(state).into_iter().filter_map(|claim| claim.mark.id);
+        // An old snapshot of a volume whose backup is now off must not hold up its stack.
+        let is_wanted = |claim: &&DataClaim| self.stack.is_none() || !is_dispensable(state, claim);
+        let written = self.claims(state).into_iter().filter(is_wanted).filter_map(|claim| claim.mark.id);
         let read = covered(state).into_values().filter(|it| it.claims.is_empty() && self.ids.contains(&it.claim.node));
         let read = read.filter(|it| self.stack.as_ref().is_none_or(|stack| it.claim.stack == *stack));
         let records = written.chain(read.map(|it| it.id)).filter_map(|id| state.backup_of_data(id));
@@ -227,10 +229,14 @@ impl RecoveryDraft<'_> {
                     continue;
                 }
                 empty.push(slot);
-                plan.notices.push(format!(
-                    "service {name} had no files in {}, and starts empty",
-                    source_text(&claims[0].source)
-                ));
+                plan.notices.push(match claims.iter().find(|it| !is_empty(it)) {
+                    Some(it) => {
+                        format!("service {name} starts empty, because {} has no backup", source_text(&it.source))
+                    }
+                    None => {
+                        format!("service {name} had no files in {}, and starts empty", source_text(&claims[0].source))
+                    }
+                });
                 plan.services.push(name.to_string());
             }
         }

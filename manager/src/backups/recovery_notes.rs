@@ -16,7 +16,7 @@ use crate::requests::Handover;
 use crate::store::State;
 
 /// An ended recovery is listed for this time.
-const SHOWN: Duration = Duration::from_secs(3_600);
+pub(super) const SHOWN: Duration = Duration::from_secs(3_600);
 
 fn note(stack: &str, node: &str, stage: Stage, (text, advice): (String, String)) -> pb::RecoveryNote {
     let (stack, node_name) = (stack.to_owned(), node.to_owned());
@@ -85,6 +85,23 @@ pub(super) fn of_jobs(state: &State, done_bytes: impl Fn(&str) -> u64, now: Mome
         Some(pb::RecoveryNote { services, ..note(stack, node, stage, texts) })
     };
     groups.into_iter().filter_map(of_group).collect()
+}
+
+/// Returns what a plan of the leader gives up.
+pub(super) fn of_plan(stack: &str, plan: &pb::NodeRecovery, lost_at: Moment) -> pb::RecoveryNote {
+    let (mut text, advice) = loss(&Vec::from_iter(&plan.jobs), lost_at.0);
+    if plan.jobs.is_empty() {
+        text = plan.notices.join("; ");
+    }
+    pb::RecoveryNote { services: plan.services.clone(), ..note(stack, &plan.node_name, Stage::Done, (text, advice)) }
+}
+
+/// Adds a note on an ended recovery. A stack has only one for each node.
+pub(super) fn add_done(notes: &mut Vec<pb::RecoveryNote>, new: &pb::RecoveryNote) {
+    match notes.iter_mut().find(|it| (it.stage, &it.stack, &it.node_name) == (new.stage, &new.stack, &new.node_name)) {
+        Some(known) => known.text += &format!("; {}", new.text),
+        None => notes.push(new.clone()),
+    }
 }
 
 fn progress(jobs: &[&pb::BackupJob], done_bytes: impl Fn(&str) -> u64) -> (String, String) {

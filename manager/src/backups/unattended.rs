@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skep_common::duration::human_duration;
+use skep_proto::model::backup::NOTHING_REPLACED;
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, policy_text};
 use skep_proto::model::data::source_text;
 use skep_proto::model::stack::{recover_after, stack_of};
@@ -23,6 +24,7 @@ use super::recovery::{LostNode, longest_fence};
 use super::removal::CANCELLED;
 use super::schedule::overdue_after;
 use crate::data::DataView;
+use crate::feature::SAFE_DEFAULTS;
 use crate::store::{DataClaim, State};
 
 /// With fewer managers, the loss of one leaves no leader to recover anything.
@@ -52,6 +54,8 @@ pub(super) enum Hold {
     Withdrawn,
     #[error("a user has cancelled its recovery")]
     Cancelled,
+    #[error("its recovery has failed: {0}")]
+    Damaged(String),
     #[error("the machine has run on without its daemon")]
     DaemonLost,
     #[error("service {0} of another stack uses the same data")]
@@ -69,7 +73,8 @@ pub(super) enum Hold {
 /// Returns the stacks with the label whose services wait for a node that is down.
 pub(super) fn lost_stacks(state: &State) -> Vec<LostStack<'_>> {
     let mut all = Vec::new();
-    for node in state.nodes().filter(|node| node.status.state == NodeState::Down) {
+    let is_able = state.feature_level() >= SAFE_DEFAULTS;
+    for node in state.nodes().filter(|node| is_able && node.status.state == NodeState::Down) {
         let claimants = state.claims().on_node(node.id).filter_map(|claim| state.claimant(claim));
         let asking = claimants.filter_map(|it| Some((stack_of(&it.spec.labels)?, recover_after(&it.spec.labels)?)));
         // The longest time of a stack is the last one.
@@ -89,7 +94,18 @@ fn concerns(job: &pb::BackupJob, node: &Node) -> bool {
 
 /// Returns whether an ended job keeps the leader from recovering a node. Such a job must stay in the state.
 pub(super) fn is_veto(state: &State, job: &pb::BackupJob) -> bool {
-    job.error == CANCELLED && state.nodes().any(|node| concerns(job, node))
+    (job.error == CANCELLED || is_damaged(job)) && state.nodes().any(|node| concerns(job, node))
+}
+
+/// Returns whether a restore has met a damaged snapshot. Each such try leaves the intact files on its node.
+fn is_damaged(job: &pb::BackupJob) -> bool {
+    job.error.contains(NOTHING_REPLACED)
+}
+
+/// Returns whether a user has paused or drained the node whose data the leader is recovering with this job.
+pub(super) fn is_withdrawn(state: &State, job: &pb::BackupJob) -> bool {
+    let is_active = |node: &Node| node.spec.availability == Availability::Active;
+    job.attempt().is_some() && state.nodes().any(|node| concerns(job, node) && !is_active(node))
 }
 
 impl<'a> LostStack<'a> {
@@ -140,6 +156,9 @@ impl<'a> LostStack<'a> {
         if self.jobs(state).any(|job| job.error == CANCELLED) {
             return Some(Hold::Cancelled);
         }
+        if let Some(job) = self.jobs(state).find(|job| is_damaged(job)) {
+            return Some(Hold::Damaged(job.error.clone()));
+        }
         if node.status.message.starts_with(DAEMON_LOST) {
             return Some(Hold::DaemonLost);
         }
@@ -150,6 +169,12 @@ impl<'a> LostStack<'a> {
             self.writers(state).into_iter().find(|task| longest_fence(state, [*task].into_iter()).is_none())
         {
             return Some(Hold::Unfenced(state.service(task.service)?.spec.name.to_string()));
+        }
+        // After a day, the managers give up a task without a fence, although it may still run.
+        if let Some(it) =
+            self.users(state).filter_map(|it| state.claimant(it)).find(|it| it.spec.task.fence().is_none())
+        {
+            return Some(Hold::Unfenced(it.spec.name.to_string()));
         }
         let copies = covered(state);
         self.claims.iter().filter(|it| !is_dispensable(state, it)).find_map(|claim| {

@@ -33,11 +33,12 @@ fn is_follower(author: &str) -> bool {
     author.strip_prefix("token:").is_some_and(|name| name.starts_with(TOKEN_PREFIX))
 }
 
-/// Returns the services that are in a stack because its files had them. Those that a deploy has kept without its
+/// Returns the services that are in a stack because a commit had them. Those that a deploy has kept without its
 /// files are the user's, and so are those that were added by hand.
 pub(super) fn services_in_files(state: &State, stack: &str) -> BTreeSet<String> {
+    let is_own = |it: &&pb::StackRevision| it.origin() == StackOrigin::Deploy && it.author.starts_with("git:");
     let mut names = BTreeSet::new();
-    for deploy in revisions(state, stack).iter().filter(|it| it.origin() == StackOrigin::Deploy) {
+    for deploy in revisions(state, stack).iter().filter(is_own) {
         let specs = pb::StackSnapshot::decode(deploy.snapshot.clone()).unwrap_or_default().services;
         names.extend(specs.into_iter().map(|spec| spec.name));
         names.retain(|name| !deploy.orphans.contains(name));

@@ -25,7 +25,7 @@ pub(super) fn newest_revision(state: &State, stack: &str) -> u64 {
 }
 
 /// Returns the deploy whose files a revision runs, as far as the history still has it.
-pub(super) fn source_of<'a>(state: &'a State, stack: &str, number: u64) -> Option<&'a pb::StackRevision> {
+pub(crate) fn source_of<'a>(state: &'a State, stack: &str, number: u64) -> Option<&'a pb::StackRevision> {
     let revision = revisions(state, stack).iter().find(|it| it.number == number)?;
     let earlier = match revision.origin() {
         StackOrigin::Deploy => return Some(revision),

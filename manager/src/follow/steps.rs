@@ -271,7 +271,8 @@ fn fetched(
     }
     entry.base_revision = newest_revision(state, &name);
     entry.set_state(FollowState::Deploying);
-    Some(FollowerOrder { changed_variables, ..order(FollowerTask::Deploy, entry) })
+    let commit = if entry.head.is_some() { entry.commit.clone() } else { String::new() };
+    Some(FollowerOrder { changed_variables, commit, ..order(FollowerTask::Deploy, entry) })
 }
 
 /// Returns the changed variables, if nothing else makes the release of a commit differ from the one that runs.

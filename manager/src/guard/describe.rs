@@ -67,9 +67,17 @@ fn stack_detail(state: &State, change: &StackChange) -> String {
 
 /// Returns the change that records a decision of the leader itself.
 pub(crate) fn leader_record(state: &State, action: &str, transaction: &Transaction) -> Change {
-    let (at, kind, actor, action) =
-        (transaction.at.0, AuditKind::Change.into(), "leader".to_owned(), action.to_owned());
-    let record = bounded(AuditRecord { at, kind, actor, action, ..describe(state, &transaction.changes) });
+    by_leader(action, AuditRecord { at: transaction.at.0, ..describe(state, &transaction.changes) })
+}
+
+/// Like [`leader_record`], for a decision that its changes do not describe.
+pub(crate) fn leader_note(action: &str, object: String, stack: &str, detail: &str) -> Change {
+    by_leader(action, AuditRecord { at: crate::sys::now().0, ..about(object, Some(stack), detail) })
+}
+
+fn by_leader(action: &str, record: AuditRecord) -> Change {
+    let (kind, actor, action) = (AuditKind::Change.into(), "leader".to_owned(), action.to_owned());
+    let record = bounded(AuditRecord { kind, actor, action, ..record });
     let batch = AuditBatch { records: vec![record], ..Default::default() };
     Change::Audit(Box::new(batch))
 }

@@ -39,7 +39,7 @@ mod site_secrets;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use describe::leader_record;
+pub(crate) use describe::{leader_note, leader_record};
 pub(crate) use error::GuardError;
 pub(crate) use login::LoginError;
 pub use reports::hide_values;

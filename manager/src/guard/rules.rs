@@ -113,7 +113,8 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "ClusterImages/GetBlobCopy" => Deploy, _, _;
         "Control/UpdateNode" | "Control/RemoveNode" | "Control/UpdateCluster" => Admin, _, _;
         "Followers/ListFollowers" => View, _, followers;
-        "Followers/LookNow" | "Followers/UpdateVariables" => Deploy, stack_ref, _;
+        "Followers/LookNow" => Deploy, stack_ref, _;
+        "Followers/UpdateVariables" => Deploy, variables, _;
         "Followers/ControlFollower" => Restore, stack_ref, _;
         "Followers/GetFollowerLog" => View, stack_ref, _;
         "Followers/FollowStack" | "Followers/UpdateFollower" | "Followers/UnfollowStack" => Admin, _, _;

@@ -170,6 +170,17 @@ pub(super) fn stack_ref(scope: &Scope<'_>, request: &mut pb::RefRequest) -> Deci
     scope.require_stack(Some(&request.r#ref), "stack", &request.r#ref).map(|()| Passage::Unchanged)
 }
 
+/// A variable can choose a program, so it changes each spec that the follower deploys with its own rights.
+pub(super) fn variables(scope: &Scope<'_>, request: &mut pb::UpdateVariablesRequest) -> Decision {
+    stack_ref(scope, &mut pb::RefRequest { r#ref: request.name.clone() })?;
+    let follower = scope.state.follower(&request.name).filter(|_| !request.set.is_empty() || !request.unset.is_empty());
+    for service in follower.iter().flat_map(|it| &it.stacks).flat_map(|it| scope.state.services_of_stack(&it.stack)) {
+        scope.require_confined(&service.spec)?;
+        scope.require_needs(&service.spec, None, &[])?;
+    }
+    Ok(Passage::Unchanged)
+}
+
 /// Checks a request whose first two fields name an object.
 pub(super) fn object_ref(scope: &Scope<'_>, request: &mut pb::ObjectRequest) -> Decision {
     let object = object_kind(request.kind).ok().and_then(|kind| lookup::object(scope.state, kind, &request.r#ref).ok());

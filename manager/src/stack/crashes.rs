@@ -32,15 +32,17 @@ pub(super) fn late_crash(state: &State, stack: &StackContent, service: &Service,
 
 impl StackDraft<'_> {
     /// Returns the outcome for a completed revision whose tasks are known to crash, so that no rollback chooses it.
-    /// It stays completed if no other revision has better tasks to offer.
+    /// It stays completed unless the revision before it has better tasks to offer.
     pub(super) fn crash_outcome(&self, revision: &pb::StackRevision, now: Moment) -> Option<pb::StackOutcome> {
         let is_completed = |it: &pb::StackRevision| it.state() == StackState::Completed;
-        let all = &self.history()?.revisions;
+        let others = self.history()?.revisions.iter().filter(|it| it.number != revision.number);
+        // A service that crashes in every release must not send a rollback far back.
+        let fallback = others.rev().find(|it| matches!(it.state(), StackState::Completed | StackState::Failed));
         let crashing = self.live.values().find(|service| {
             is_completed(revision)
                 && self.state.crashes_since_change(service, now)
                 && has_tasks_of(revision, service)
-                && all.iter().any(|other| is_completed(other) && !has_tasks_of(other, service))
+                && fallback.is_some_and(|other| is_completed(other) && !has_tasks_of(other, service))
         })?;
         outcome(StackState::Failed, format!("service {} has kept crashing", crashing.spec.name))
     }

@@ -158,6 +158,9 @@ impl pb::JobRepository {
     }
 }
 
+/// Part of the error of a restore that has met a damaged snapshot.
+pub const NOTHING_REPLACED: &str = "nothing was replaced, and the intact files are in";
+
 impl pb::SafetySnapshot {
     /// Returns whether the snapshot does not exist.
     #[must_use]

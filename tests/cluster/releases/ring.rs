@@ -101,7 +101,11 @@ fn database_outlives_its_machines_in_a_ring() {
 
     let home = task_of(&site.swarm, "notes_db").0;
     site.swarm.machines.iter_mut().for_each(Machine::lose_power);
-    site.swarm.machines.iter_mut().for_each(Machine::start);
+    let others = [(home + 1) % 3, (home + 2) % 3];
+    others.into_iter().for_each(|index| site.swarm.machines[index].start());
+    let problems = || site.swarm.machines[others[0]].skep(&["problems"]).out;
+    wait_for("the countdown", SOON * 3, || problems().find("prevents this"));
+    site.swarm.machines[home].start();
     let clients = Clients::start(&site.swarm);
     wait_for("notes after the reboot", SOON * 3, || (!clients.acknowledged().is_empty()).then_some(()));
     assert_eq!(task_of(&site.swarm, "notes_db").0, home, "a reboot of all machines causes no recovery");

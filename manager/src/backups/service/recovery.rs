@@ -11,6 +11,7 @@ use super::BackupService;
 use crate::backups::recovery::{EmptySlot, LostNode, RecoveryDraft};
 use crate::backups::unattended::{Decision, LostStack, lost_stacks};
 use crate::backups::{choice, recovery_notes};
+use crate::guard::leader_note;
 use crate::requests::FreeDisks;
 use crate::store::State;
 use crate::sys;
@@ -85,13 +86,15 @@ impl BackupService {
     /// Recovers the stacks that ask for it, and keeps the notes on all recoveries, while this manager leads.
     pub(in crate::backups) async fn watch_lost_nodes(&self) {
         let leading_since = sys::now();
-        let mut attempts = BTreeMap::new();
+        let (mut attempts, mut emptied) = (BTreeMap::new(), Vec::new());
         loop {
             let began = tokio::time::Instant::now();
-            let due = self.review_losses(&mut attempts, leading_since);
+            emptied.retain(|(at, _): &(Moment, _)| sys::now() < *at + recovery_notes::SHOWN);
+            let due = self.review_losses(&mut attempts, &emptied, leading_since);
             let pause = ROUND_PERIOD.max(began.elapsed() * 50);
             for outage in due {
-                let failure = self.recover_stack(&outage, leading_since).await.err();
+                let ended = self.recover_stack(&outage, leading_since).await;
+                let failure = ended.map(|note| emptied.extend(note.map(|it| (sys::now(), it)))).err();
                 let own: &mut Attempts = attempts.entry(outage).or_default();
                 own.next_at = sys::now() + RETRY_DELAY * (1 << own.count.min(8));
                 (own.count, own.failure) = (own.count + 1, failure.map(|it| it.message().to_owned()));
@@ -101,11 +104,17 @@ impl BackupService {
     }
 
     /// Publishes the notes, and returns the outages whose turn has come.
-    fn review_losses(&self, attempts: &mut BTreeMap<Outage, Attempts>, leading_since: Moment) -> Vec<Outage> {
+    fn review_losses(
+        &self,
+        attempts: &mut BTreeMap<Outage, Attempts>,
+        emptied: &[(Moment, pb::RecoveryNote)],
+        leading_since: Moment,
+    ) -> Vec<Outage> {
         let (state, now) = (self.store.read(), sys::now());
         let all = lost_stacks(&state);
         attempts.retain(|known, _| all.iter().any(|it| outage(it) == *known));
         let mut notes = recovery_notes::of_jobs(&state, |job| self.store.backup_link().done_bytes(job), now);
+        emptied.iter().for_each(|(_, note)| recovery_notes::add_done(&mut notes, note));
         let mut due = Vec::new();
         for lost in &all {
             let (decision, own) = (lost.decide(&state, leading_since, now), attempts.get(&outage(lost)));
@@ -120,8 +129,9 @@ impl BackupService {
         due
     }
 
-    /// Starts the restores of a stack. The slots that start empty follow in a later round, when all data is back.
-    async fn recover_stack(&self, wanted: &Outage, leading_since: Moment) -> Result<(), Status> {
+    /// Starts the restores of a stack. The slots that start empty follow in a later round, when all data is back,
+    /// and their note is returned.
+    async fn recover_stack(&self, wanted: &Outage, leading_since: Moment) -> Result<Option<pb::RecoveryNote>, Status> {
         let names = {
             let state = self.store.read();
             state.node(wanted.0).map(|node| LostNode::of_stack(node, &wanted.2).records(&state)).unwrap_or_default()
@@ -133,7 +143,7 @@ impl BackupService {
             // The node may have returned, or a user may have decided, while the targets were read.
             let is_due = |it: &LostStack<'_>| it.decide(&state, leading_since, sys::now()) == Decision::Due;
             let Some(lost) = lost_stacks(&state).into_iter().find(|it| outage(it) == *wanted && is_due(it)) else {
-                return Ok(());
+                return Ok(None);
             };
             let (plan, empty) = self.plan(&state, &LostNode::of_stack(lost.node, lost.name), &found);
             if let Some(reason) = lost.refusal(&state, &plan, &found) {
@@ -141,6 +151,16 @@ impl BackupService {
             }
             (plan, empty)
         };
-        if plan.jobs.is_empty() { self.release(empty).await } else { self.start(plan.jobs).await.map(drop) }
+        let (note, has_jobs) = (recovery_notes::of_plan(&wanted.2, &plan, wanted.1), !plan.jobs.is_empty());
+        if has_jobs {
+            self.start(plan.jobs).await?;
+        } else {
+            self.release(empty).await?;
+        }
+        let note = Some(note).filter(|it| !it.text.is_empty());
+        let record =
+            |it: &pb::RecoveryNote| leader_note("RecoverNode", format!("node {}", it.node_name), &it.stack, &it.text);
+        self.write(|_| Ok(Vec::from_iter(note.as_ref().map(record)))).await?;
+        Ok(note.filter(|_| !has_jobs))
     }
 }

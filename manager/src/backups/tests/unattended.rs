@@ -127,6 +127,8 @@ fn recovery_is_left_to_a_person_for_each_doubt() {
         let mut shop = Shop::new(on_disconnect);
         shop.world.set_node_state(1, NodeState::Down);
         shop.world.wait(HOUR);
+        assert_eq!(shop.decide(), held(hold.clone()));
+        shop.fence();
         assert_eq!(shop.decide(), held(hold));
     }
     for (availability, message, hold) in [
@@ -167,6 +169,30 @@ fn no_restore_of_a_stack_installs_before_all_copies_are_whole() {
     finish(&mut shop.world, pb::BackupJob { error: "a pack is damaged".into(), ..second });
     assert_eq!(Vec::from_iter(shop.restores().into_iter().map(|it| it.error)), ["a pack is damaged"; 2]);
     assert!(shop.world.state.claims().iter().all(|it| it.node == node_id(1)));
+}
+
+#[test]
+fn damaged_snapshot_is_tried_only_once() {
+    let mut shop = Shop::due();
+    shop.start(|_| {}).unwrap();
+    let [first, second] = shop.restores().try_into().unwrap();
+    finish(&mut shop.world, first);
+    let error = format!("{} db-intact", skep_proto::model::backup::NOTHING_REPLACED);
+    finish(&mut shop.world, pb::BackupJob { error: error.clone(), ..second });
+    for _ in 0..2 {
+        shop.restores();
+        assert_eq!(shop.decide(), Some(Decision::Held(Hold::Damaged(error.clone()))));
+        shop.world.wait(100 * HOUR);
+    }
+}
+
+#[test]
+fn pause_of_the_lost_node_ends_a_running_recovery() {
+    let mut shop = Shop::due();
+    shop.start(|_| {}).unwrap();
+    shop.restores();
+    shop.world.set_availability(1, Availability::Pause);
+    assert!(shop.restores().iter().all(|it| it.error.contains("has paused")), "{:?}", shop.restores());
 }
 
 #[test]
