@@ -68,10 +68,8 @@ pub(crate) async fn moves(view: &ClusterView<'_>, node: &str) -> Markup {
         @for (entry, it) in all.iter().filter(|(entry, it)| entry.source_name == node && is_last(it)) {
             @let what = format!("{} to {}", it.volumes.join(", "), entry.target_name);
             @match it.phase() {
-                Phase::Committed => {}
-                Phase::Failed => .banner.warning { p {
-                    "Failed to move " (what) ": " (it.error) "." @if it.drains { " The node was not drained." }
-                } },
+                Phase::Committed if it.error.is_empty() => {}
+                Phase::Committed | Phase::Failed => .banner.warning { p { "Failed to move " (what) ": " (it.error) "." } },
                 _ => .banner { p {
                     "Moving " (what) " (" (word(it.phase())) ", " (size(it.total_bytes)) ")."
                     @if it.drains { " The node is drained afterwards." }

@@ -89,8 +89,12 @@ impl ChartRange<'_> {
             unit: |count| count.to_string(),
             value,
         };
-        let latency =
-            ChartMeasure { name: "Latency of 9 in 10".into(), top_min: 100, unit: latency_text, value: latency_ms };
+        let latency = ChartMeasure {
+            name: "Latency of 9 in 10, long polls as quick".into(),
+            top_min: 100,
+            unit: latency_text,
+            value: latency_ms,
+        };
         let curves = if all.len() <= CURVES_MAX { all } else { &[&total] };
         html! {
             @if total.points.iter().any(|point| point.requests() > 0) {

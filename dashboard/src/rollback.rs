@@ -51,7 +51,7 @@ mod tests {
     #[test]
     fn offer_is_neither_the_running_revision_nor_one_that_was_left() {
         use StackState::{Completed, RolledBack};
-        let cases: [(&[(StackState, u64)], Option<u64>); 5] = [
+        let cases: [(&[_], _); 5] = [
             (&[(Completed, 0)], None),
             (&[(Completed, 0), (Completed, 0)], Some(1)),
             (&[(Completed, 0), (RolledBack, 0), (Completed, 1)], None),

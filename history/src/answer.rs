@@ -183,7 +183,9 @@ impl HistoryScan<'_> {
         let (dir, question) = (series.dir(&self.history.root), self.question);
         // A host or the id of a task selects all services, but only the losses of its own service matter.
         let names = |it: &pb::HistorySelector| {
-            it.task_prefix.is_empty() && it.host.is_empty() && it.has_service(&series.stack, &series.service)
+            it.task_prefix.is_empty()
+                && (it.host.is_empty() || !it.service.is_empty())
+                && it.has_service(&series.stack, &series.service)
         };
         let mut matters =
             series.service.is_empty() || self.served.contains(series) || question.selects(&series.stack, names);

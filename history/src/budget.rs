@@ -102,6 +102,7 @@ struct StoredFile {
     /// The files of a group share a size: the last lines of a service, its other files, or one kind in the diary.
     group: usize,
     /// Within a group, the lowest rank is removed first: the oldest segment, and the ring last.
+    kind: Option<SegmentKind>,
     rank: u64,
     bytes: u64,
     highest_ms: u64,
@@ -197,8 +198,8 @@ impl NodeHistory {
         usage.oldest = oldest.unwrap_or(0);
         usage.daily_bytes.clear();
         files.retain(|file| file.rank != u64::MAX);
-        files.sort_by_key(|file| (file.group, file.rank));
-        for group in files.chunk_by(|a, b| a.group == b.group) {
+        files.sort_by_key(|file| (file.group, file.kind, file.rank));
+        for group in files.chunk_by(|a, b| (a.group, a.kind) == (b.group, b.kind)) {
             *usage.daily_bytes.entry(all[group[0].group / 2].service.clone()).or_default() +=
                 daily_bytes(group, now_ns() / MS_NS);
         }
@@ -218,6 +219,7 @@ impl NodeHistory {
             Some(StoredFile {
                 path,
                 group: 2 * group + usize::from(matches!(kind, Some(SegmentKind::Failures | SegmentKind::LastLines))),
+                kind,
                 rank: if kind.is_some() { highest_ms } else { u64::MAX },
                 bytes: metadata.blocks() * 512,
                 highest_ms,

@@ -255,7 +255,10 @@ impl HistoryScan<'_> {
                 }
             })?;
         }
-        let logs: Vec<_> = logs.into_values().flatten().collect();
+        let mut logs: Vec<_> = logs.into_values().flatten().collect();
+        for log in &mut logs {
+            log.sealed.sort_by_key(|it| if let LogPiece::Sealed(_, first, _) = it { *first } else { u64::MAX });
+        }
         for (selector, place) in question.selectors.iter().zip(0..).filter(|(it, _)| !it.task_prefix.is_empty()) {
             self.answer.found.extend(logs.iter().any(|log| selector.has_source(&log.source)).then_some(place));
         }

@@ -67,7 +67,9 @@ impl NodeHistory {
         let (files, linked) = linked.map_or_else(|error| (log.files(), Err(error)), |files| (files, Ok(())));
         for (place, file) in files.iter().enumerate().filter(|(_, file)| file.number >= before.0) {
             let is_closed = has_ended || place + 1 < files.len() || file.is_orphan();
-            if !self.seal_file(log, file, (is_closed, has_ended && place + 1 == files.len()), bytes_min)? {
+            // The container of a crashed task stays, so the end that the hourly round finds may be the last one.
+            let is_last = (has_ended || bytes_min == 1) && place + 1 == files.len();
+            if !self.seal_file(log, file, (is_closed, is_last), bytes_min)? {
                 break;
             }
         }

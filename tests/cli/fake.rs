@@ -468,6 +468,10 @@ impl Control for FakeService {
         not_implemented()
     }
 
+    async fn get_rollback_plan(&self, _: Request<pb::RollbackStackRequest>) -> Result<Response<pb::StackPlan>, Status> {
+        not_implemented()
+    }
+
     async fn rollback_stack(&self, _: Request<pb::RollbackStackRequest>) -> Result<Response<pb::StackPlan>, Status> {
         not_implemented()
     }

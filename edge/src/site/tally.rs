@@ -92,7 +92,9 @@ impl RouteTally {
         }
         let pattern = path_pattern(path);
         if state.habits.len() >= HABITS_MAX && !state.habits.contains_key(&pattern) {
-            return false;
+            let rarest = state.habits.iter().filter(|_| is_slow).min_by_key(|(_, it)| it[0] + it[1]);
+            let Some(rarest) = rarest.map(|(key, _)| key.clone()) else { return false };
+            state.habits.remove(&rarest);
         }
         let counts = state.habits.entry(pattern).or_default();
         counts[usize::from(is_slow)] += weight;

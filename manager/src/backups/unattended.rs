@@ -165,16 +165,16 @@ impl<'a> LostStack<'a> {
         if let Some(other) = self.users(state).find(|it| it.stack != self.name) {
             return Some(Hold::Shared(other.service.clone()));
         }
-        if let Some(task) =
-            self.writers(state).into_iter().find(|task| longest_fence(state, [*task].into_iter()).is_none())
-        {
-            return Some(Hold::Unfenced(state.service(task.service)?.spec.name.to_string()));
-        }
         // After a day, the managers give up a task without a fence, although it may still run.
         if let Some(it) =
             self.users(state).filter_map(|it| state.claimant(it)).find(|it| it.spec.task.fence().is_none())
         {
             return Some(Hold::Unfenced(it.spec.name.to_string()));
+        }
+        if let Some(task) =
+            self.writers(state).into_iter().find(|task| longest_fence(state, [*task].into_iter()).is_none())
+        {
+            return Some(Hold::Unfenced(state.service(task.service)?.spec.name.to_string()));
         }
         let copies = covered(state);
         self.claims.iter().filter(|it| !is_dispensable(state, it)).find_map(|claim| {

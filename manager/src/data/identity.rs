@@ -51,7 +51,9 @@ impl State {
         }
         let generation = |node: &Node| mark_on(node, &claim.source).map_or(0, |mark| mark.generation);
         let is_moved_to = |node: &Node| claim.mark.id.is_some() && generation(node) > claim.mark.generation;
+        let is_empty = |node: &Node| mark_on(node, &claim.source).is_some_and(|it| it.content == DataContent::Empty);
         let heirs = holders.filter(|node| is_moved_to(node) || self.has_rejoined(node, claim));
+        let heirs = heirs.filter(|node| !claim.is_assumed() || !is_empty(node));
         // The clock can go back, so the time of the join alone does not find the present node of a machine.
         let heir =
             heirs.max_by_key(|node| (generation(node), node.status.state != NodeState::Down, node.meta.created_at));

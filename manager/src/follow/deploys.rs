@@ -11,14 +11,14 @@ use skep_proto::model::stack::RECOVER_LABEL;
 use skep_proto::model::{Moment, Seed};
 use skep_proto::pb::{self, FollowState, StackOrigin};
 
-use super::facts::{PREVIEW_LABEL, changes_for, may_deploy, released_at, revisions, running_commit, source_of};
+use super::facts::{PREVIEW_LABEL, changes_for, may_deploy, released_at, revisions, running_commit};
 use super::pause::{is_held, pause_of};
 use super::steps::restart;
 use super::{login, release, variables};
 use crate::feature::SAFE_DEFAULTS;
 use crate::requests::ApiError;
-use crate::stack::StackTransaction;
 use crate::stack::deploy::deploy;
+use crate::stack::{StackTransaction, source_of};
 use crate::store::{Change, State};
 
 /// Returns the follower of a stack, and the entry of the stack.

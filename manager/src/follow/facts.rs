@@ -10,7 +10,7 @@ use super::pause::pause_of;
 use super::release::wait_of;
 use super::variables::{names_in, unreleased};
 use crate::feature::SAFE_DEFAULTS;
-use crate::stack::has_tasks_of;
+use crate::stack::{has_tasks_of, source_of};
 use crate::store::{Change, State};
 
 /// The label of each service that a follower has deployed as a preview. A rollback restores it with the spec.
@@ -22,17 +22,6 @@ pub(super) fn revisions<'a>(state: &'a State, stack: &str) -> &'a [pb::StackRevi
 
 pub(super) fn newest_revision(state: &State, stack: &str) -> u64 {
     revisions(state, stack).last().map_or(0, |revision| revision.number)
-}
-
-/// Returns the deploy whose files a revision runs, as far as the history still has it.
-pub(crate) fn source_of<'a>(state: &'a State, stack: &str, number: u64) -> Option<&'a pb::StackRevision> {
-    let revision = revisions(state, stack).iter().find(|it| it.number == number)?;
-    let earlier = match revision.origin() {
-        StackOrigin::Deploy => return Some(revision),
-        StackOrigin::Rollback => revision.restores,
-        StackOrigin::Found => number - 1,
-    };
-    source_of(state, stack, earlier).or(Some(revision))
 }
 
 /// Returns the time at which a user has taken one service out of the follower's last release, with `service rollback`.

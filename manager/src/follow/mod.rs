@@ -28,7 +28,6 @@ mod steps;
 mod tests;
 mod variables;
 
-pub(crate) use facts::source_of;
 pub use release::wait_of;
 pub(crate) use service::FollowService;
 pub use settings::merged;

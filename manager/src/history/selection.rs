@@ -94,8 +94,12 @@ fn meanings(state: &State, word: &str, stack: &str, topic: HistoryTopic) -> (Vec
     if topic == HistoryTopic::Requests {
         let (host, path) = word.split_at(word.find('/').unwrap_or(word.len()));
         let host = plain_host(host);
-        exists |= state.routes().any(|(_, route)| route.hosts().any(|own| own == host));
         let path = path.trim_end_matches('/').to_owned();
+        // A node names the gaps only of services that a selector names.
+        for (owner, _) in state.routes().filter(|(_, route)| route.hosts().any(|own| own == host)) {
+            all.push(HistorySelector { host: host.clone(), path: path.clone(), ..service(owner.spec.name.as_str()) });
+            exists = true;
+        }
         all.extend((!host.is_empty()).then(|| HistorySelector { host, path, ..service("") }));
     }
     if exists || !stack.is_empty() {

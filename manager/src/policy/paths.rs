@@ -48,7 +48,7 @@ impl PathWatch {
                 let (since, count, _) = known.failing.unwrap_or((Moment(seen_ns / MS_NS), 0, 0));
                 Some((since, count + 1, record.status))
             }
-            Some(_) if record.status < 499 => None,
+            Some(_) if record.status < 400 => None,
             None if record.status < 400 && !record.has_failed() && paths.len() < PATHS_MAX => None,
             _ => return,
         };

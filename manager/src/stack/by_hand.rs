@@ -24,7 +24,7 @@ impl StackDraft<'_> {
         let newest = self.history().and_then(|stack| stack.revisions.last());
         let Some(newest) = newest.filter(|it| it.state() == StackState::Completed) else { return };
         // A rollback may have returned to changes by hand.
-        let newest = crate::follow::source_of(self.state, self.name, newest.number).unwrap_or(newest);
+        let newest = super::source_of(self.state, self.name, newest.number).unwrap_or(newest);
         for recorded in pb::StackSnapshot::decode(newest.snapshot.clone()).unwrap_or_default().services {
             let Ok(key) = ServiceName::new(&recorded.name).map(|name| name.folded()) else { continue };
             let Some((_, wanted)) = self.wanted.get(&key) else { continue };

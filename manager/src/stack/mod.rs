@@ -59,4 +59,4 @@ mod tests;
 mod volumes;
 
 pub use draft::StackTransaction;
-pub(crate) use revision::has_tasks_of;
+pub(crate) use revision::{has_tasks_of, source_of};

@@ -104,3 +104,14 @@ pub(super) fn without_counters(task: &TaskSpec) -> TaskSpec {
     files.filter(|file| file.on_change == OnChange::Roll).for_each(|file| file.version = None);
     task
 }
+
+/// Returns the deploy whose files a revision runs, as far as the history still has it.
+pub(crate) fn source_of<'a>(state: &'a State, stack: &str, number: u64) -> Option<&'a pb::StackRevision> {
+    let revision = state.stack(stack)?.1.revisions.iter().find(|it| it.number == number)?;
+    let earlier = match revision.origin() {
+        pb::StackOrigin::Deploy => return Some(revision),
+        pb::StackOrigin::Rollback => revision.restores,
+        pb::StackOrigin::Found => number - 1,
+    };
+    source_of(state, stack, earlier).or(Some(revision))
+}

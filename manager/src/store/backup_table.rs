@@ -1,6 +1,5 @@
 //! Stores the backup targets, the status of the volumes in them, and the jobs of the nodes.
 
-use super::migrate::OldRule;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
@@ -180,7 +179,7 @@ impl State {
         if let Some(anonymous) = ImageVolumeSource::parse(source) {
             return anonymous.service == task.service;
         }
-        if !is_path(source) || self.follows(OldRule::NoRestoredPaths) {
+        if !is_path(source) || !self.restores_paths() {
             let user = self.node(node).and_then(|node| self.volume_user(task, node));
             return user.is_some_and(|user| user.volumes.contains(source));
         }

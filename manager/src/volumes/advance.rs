@@ -58,7 +58,8 @@ pub fn advance(state: &State, it: &VolumeMove, (now, led_since): (Moment, Moment
 
 /// Returns the drain that comes with the commit of a move, if the source then has no data that a service needs.
 fn drain(state: &State, it: &VolumeMove) -> Option<Change> {
-    let source = state.node(it.source).filter(|_| it.drains)?;
+    let is_last = state.volume_moves().all(|other| other.id == it.id || other.source != it.source || other.has_ended());
+    let source = state.node(it.source).filter(|_| it.drains && is_last)?;
     check_complete(state, source, std::slice::from_ref(it)).ok()?;
     let spec = NodeSpec { availability: Availability::Drain, ..source.spec.clone() };
     Some(Change::SetNodeSpec { node: source.id, if_version: source.meta.version, spec })

@@ -209,7 +209,9 @@ fn follower_removes_only_the_services_that_have_left_its_files() {
         let (mut request, seed) = (stack_request("shop", "b"), site.world.seed());
         name.clone_into(&mut request.spec.as_mut().unwrap().services[0].spec.as_mut().unwrap().name);
         deploys::restrict(&site.world.state, FOLLOWER, &mut request);
-        site.world.apply(deploy::deploy(&site.world.state, &request, site.world.now, seed).unwrap().changes);
+        let mut planned = deploy::deploy(&site.world.state, &request, site.world.now, seed).unwrap();
+        planned.sign("git:ann");
+        site.world.apply(planned.changes);
         let live = site.world.state.services().filter(|it| !it.removing).map(|it| it.spec.name.as_str());
         assert_eq!(std::collections::BTreeSet::from_iter(live), [name, "shop_own"].into());
     }

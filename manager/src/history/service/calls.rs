@@ -186,7 +186,10 @@ impl History for HistoryService {
             }
         };
         self.collect(&plan.question, |_| true, &mut notes, add).await;
-        if let Some(((first_ns, _), _)) = found.first_key_value().filter(|_| tail == 0 && count > wanted) {
+        if let Some(((first_ns, _), _)) = found
+            .first_key_value()
+            .filter(|_| if only.is_some() { count >= wanted } else { tail == 0 && count > wanted })
+        {
             let end = time_text(first_ns / MS_NS + 1_000);
             notes.warn(format!("only the newest {wanted} requests are shown; `--until {end}` shows earlier ones"));
         }

@@ -38,6 +38,9 @@ const RECOVERY_FAILURES: u64 = 7;
 /// Further paths are counted together.
 const PATHS_MAX: usize = 1_000;
 
+/// So many failures prove a breakdown of a path that is too rare in the baseline for the test.
+const RARE_FAILURES: u64 = 10;
+
 /// A message names so many paths.
 const PATHS_SHOWN: usize = 5;
 
@@ -60,6 +63,8 @@ struct PathRequests {
     /// The part of `new` that is certain to have met the new version, and the part of this that no warm-up explains.
     certain: RequestCounts,
     evidence: RequestCounts,
+    /// Whether `certain` has an answer below 400. A refusal may come before the broken code runs.
+    has_succeeded: bool,
     /// Number of open requests that the new version has left without a response for [`PATIENCE`].
     hanging: u64,
     /// Number of its last answers in a row with 4xx.
@@ -80,15 +85,16 @@ impl PathRequests {
     /// Returns the times of its failures if the path had answers, and the new version has given none.
     fn breakdown(&self) -> Option<(Moment, Moment)> {
         let has_worked = self.old.requests > self.old.failures && !self.fails_in_both();
-        self.failed
-            .filter(|_| has_worked && self.certain.failures > 1 && self.certain.failures == self.certain.requests)
+        let RequestCounts { requests, failures } = self.certain;
+        self.failed.filter(|_| has_worked && !self.has_succeeded && failures > 1 && 2 * failures > requests)
     }
 
     /// Returns whether neither a burst nor chance explains a breakdown.
     fn is_broken(&self) -> bool {
         self.breakdown().is_some_and(|(first, last)| last >= first + BURST_TIME)
             && self.evidence.failures >= FAILURES_MIN
-            && fisher(self.evidence, self.old) < SIGNIFICANCE
+            && (fisher(self.evidence, self.old) < SIGNIFICANCE
+                || (self.old.failures == 0 && self.evidence.failures >= RARE_FAILURES))
     }
 
     fn with_hanging(&self, counts: RequestCounts) -> RequestCounts {
@@ -135,6 +141,7 @@ impl RouteRequests {
         }
         path.failed = if answer.has_failed { Some((path.failed.map_or(now, |it| it.0), now)) } else { path.failed };
         path.new = path.new + one;
+        path.has_succeeded |= warm_up.is_some() && answer.status < 400 && !answer.has_failed;
         path.certain = if warm_up.is_some() { path.certain + one } else { path.certain };
         path.evidence = if is_evidence { path.evidence + one } else { path.evidence };
         path.refusals = if !answer.has_failed && answer.status >= 400 { path.refusals + 1 } else { 0 };

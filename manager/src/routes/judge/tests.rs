@@ -437,7 +437,7 @@ fn requests_behind_a_proxy_fail_a_release_only_if_they_are_worse_and_stay_so() {
 fn rare_path_that_always_fails_is_not_hidden_by_a_busy_one() {
     let visits = |status| [vec![visit("GET /orders/1", 200); 99], vec![visit("POST /cart", status)]].concat();
     let mut shop = Shop::new().replace_backend(&visits(200));
-    shop.serve(After, &visits(500), PATIENCE / 2);
+    shop.serve(After, &[visits(500), visits(403), visits(500)].concat(), PATIENCE / 2);
     let why = failure(shop.play(After, Status(200)));
     assert!(why.starts_with("the new version fails each request for a path") && why.contains("/cart got 500"), "{why}");
 }

@@ -80,4 +80,9 @@ impl State {
     pub(super) fn follows(&self, rule: OldRule) -> bool {
         self.feature_level().0 < rule.end()
     }
+
+    /// Returns whether the restore of a host path concerns the tasks that mount it.
+    pub(super) fn restores_paths(&self) -> bool {
+        !self.follows(OldRule::NoRestoredPaths)
+    }
 }

@@ -132,7 +132,8 @@ fn assert_rise_keeps_homes(old: &State) -> usize {
             let Some((home, _)) = expected else { continue };
             let found = DataView::of(&new, after, after.current()).home(slot, None).map(|(node, _)| node);
             let claims: Vec<_> = new.claims.of_service(&service.spec.name.folded()).collect();
-            assert_eq!(found, Some(home), "{slot:?} after entry {}, {by_records}: {claims:#?}", old.index());
+            let node = found.and_then(|id| new.node(id)).map(|it| (it.meta.created_at, &it.description.data));
+            assert_eq!(found, Some(home), "{slot:?} after entry {}, {by_records}: {claims:?} {node:?}", old.index());
             count += 1;
         }
     }
