@@ -131,11 +131,12 @@ fn excess(files: &mut Vec<StoredFile>, bytes_max: u64) -> Vec<StoredFile> {
     removed
 }
 
-/// Estimates what a group adds in a day from its segments, the oldest first. One segment has at most a day.
+/// Estimates what a group adds in a day from its segments, the oldest first. A burst counts as an hour.
 fn daily_bytes(segments: &[StoredFile], now_ms: u64) -> u64 {
     let later: u64 = segments[1..].iter().map(|file| file.bytes).sum();
-    let span_ms = now_ms.saturating_sub(segments[0].highest_ms).max(DAY_MS / 24);
-    if later == 0 { segments[0].bytes } else { later.saturating_mul(DAY_MS / 1_000) / (span_ms / 1_000) }
+    let (bytes, since_ms) =
+        if later == 0 { (segments[0].bytes, lowest_ms(&segments[0])) } else { (later, segments[0].highest_ms) };
+    bytes.saturating_mul(DAY_MS / 1_000) / (now_ms.saturating_sub(since_ms).max(DAY_MS / 24) / 1_000)
 }
 
 /// Returns the lowest time in the first frames of a segment.
@@ -252,8 +253,8 @@ mod tests {
             ..Default::default()
         });
         assert_eq!(
-            [daily_bytes(&all, DAY_MS), daily_bytes(&all, 2 * DAY_MS), daily_bytes(&all[..1], 0)],
-            [100, 50, 50]
+            [daily_bytes(&all, DAY_MS), daily_bytes(&all, 2 * DAY_MS), daily_bytes(&all[..1], DAY_MS / 4)],
+            [100, 50, 200]
         );
     }
 

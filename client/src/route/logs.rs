@@ -20,6 +20,9 @@ use crate::list::collect;
 use crate::output::{now, print_exact, print_to_stderr, zone};
 use crate::wait::retry_after_delay;
 
+/// A node keeps so many requests of each service in memory.
+const RECENT_REQUESTS_MAX: usize = 1_000;
+
 /// Flags of `route logs`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RouteLogsFlags {
@@ -91,7 +94,8 @@ pub(super) async fn run(daemon: &Daemon, flags: &RouteLogsFlags) -> anyhow::Resu
     let start = flags.since.as_ref().map(|text| since(text, now(), &zone())).transpose()?;
     let refs = flags.routes.iter().map(|word| route_ref(word)).collect();
     let until = history::time_of(flags.until.as_deref())?;
-    if flags.failed {
+    let selects_failures = flags.status.as_ref().is_some_and(|it| it.starts_with('5') || it == "499");
+    if flags.failed || (selects_failures && !flags.follow) {
         let since = start.map_or(0, |it| it.0);
         let tail = flags.tail.map_or(0, |tail| tail.clamp(1, TAIL_MAX));
         return print_failed(daemon, flags, pb::HistoryQuery { refs, since, until, tail, ..flags.filter() }).await;
@@ -153,15 +157,27 @@ async fn print_until(
     let (mut records, filter) = (Vec::new(), flags.filter());
     for batch in collect(daemon.routes().route_logs(request).await?.into_inner()).await? {
         warn_of_silence(&batch)?;
-        records.extend(
-            batch.records.into_iter().filter(|record| record.time_ns / MS_NS <= until && filter.admits(record)),
-        );
+        records.extend(batch.records);
     }
+    if let Some(time) = complete_since(&records) {
+        print_to_stderr(&format!(
+            "WARNING: nodes have all requests only since {time:.0}; `--failed` has earlier failures"
+        ))?;
+    }
+    records.retain(|record| record.time_ns / MS_NS <= until && filter.admits(record));
     let first = flags.tail.map_or(0, |tail| records.len().saturating_sub(tail as usize));
     if flags.summary {
         return print_exact(&summary(&records[first..]));
     }
     records[first..].iter().try_for_each(|record| print_exact(&(line(record, flags.format.is_some()) + "\n")))
+}
+
+/// Returns the time since which no request is missing, if a node has sent all that it keeps of a service.
+fn complete_since(records: &[pb::RequestRecord]) -> Option<Timestamp> {
+    let mut logs = BTreeMap::<_, Vec<u64>>::new();
+    records.iter().for_each(|it| logs.entry((&it.node, &it.service)).or_default().push(it.time_ns));
+    let full = logs.into_values().filter(|times| times.len() >= RECENT_REQUESTS_MAX);
+    Timestamp::from_nanosecond(full.filter_map(|times| times.into_iter().min()).max()?.into()).ok()
 }
 
 fn warn_of_silence(batch: &pb::RequestRecords) -> anyhow::Result<()> {
@@ -230,6 +246,14 @@ fn line(record: &pb::RequestRecord, is_json: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_full_log_has_lost_requests() {
+        let record = |second: u64| pb::RequestRecord { time_ns: second * 1_000 * MS_NS, ..Default::default() };
+        let records = Vec::from_iter((7..1_007).map(record));
+        assert_eq!(complete_since(&records), Timestamp::from_second(7).ok());
+        assert_eq!(complete_since(&records[1..]), None);
+    }
 
     #[test]
     fn summary_counts_paths_with_ids_as_one() {

@@ -32,7 +32,9 @@ pub(super) fn offer_recovery(
         let mut own = notes.iter().filter(|it| it.stack == volume.stack && it.node_name == node.name());
         own.any(|it| matches!(it.stage(), RecoveryStage::Scheduled | RecoveryStage::Running))
     };
-    if !volumes.iter().filter(is_saved).all(is_handled) {
+    if volumes.iter().filter(is_saved).all(is_handled) {
+        problem.advice = format!("check the machine at {}, its network and its daemon", node.status.address);
+    } else {
         problem.advice = format!(
             "check the machine at {}; if it does not return soon, `skep node recover {}` starts its services \
              elsewhere, on their last snapshots",
@@ -44,6 +46,26 @@ pub(super) fn offer_recovery(
     // These snapshots fail for the same reason.
     let prefixes: Vec<String> = volumes.iter().filter(is_saved).map(|it| format!("snapshot/{}/", it.name)).collect();
     found.retain(|it| !prefixes.iter().any(|prefix| it.id.starts_with(prefix)));
+}
+
+/// Adds the problems of recoveries. They take the place of those of the services that wait for them.
+pub(super) fn add_recoveries(found: &mut Vec<Finding>, notes: &[pb::RecoveryNote]) {
+    for note in notes {
+        let mut problem = of_recovery(note);
+        if note.stage() != RecoveryStage::Done {
+            let is_waiting = |it: &mut Finding| note.services.iter().any(|name| it.id == format!("service/{name}"));
+            problem.tone = found.extract_if(.., is_waiting).map(|it| it.tone).fold(problem.tone, Tone::min);
+        }
+        found.push(problem);
+    }
+}
+
+/// Gives the services that wait for a paused node the command that ends the pause.
+pub(super) fn offer_activation(found: &mut [Finding], node: &NodeSummary) {
+    let (paused, name) = (format!(" {} is paused", node.name()), quote(node.name()));
+    for problem in found.iter_mut().filter(|it| it.reason.contains(&paused)) {
+        problem.advice = format!("run `skep node update --availability active {name}`");
+    }
 }
 
 /// Returns the problem of a recovery that is ahead, under way, stuck, or just over.

@@ -33,7 +33,15 @@ pub(super) fn of_waiting(
     let node = &lost.node.description.hostname;
     let scheduled = |when: String| {
         let text = format!("node {node} is down; {when}, the data returns elsewhere without its newest writes");
-        (Stage::Scheduled, (text, format!("`skep node update --availability pause {node}` prevents this")))
+        (
+            Stage::Scheduled,
+            (
+                text,
+                format!(
+                    "`skep node update --availability pause {node}` prevents this; make it `active` when it is back"
+                ),
+            ),
+        )
     };
     let held = |reason: &str, way: &str| {
         let text = format!("the data of node {node} does not return by itself, because {reason}");
@@ -119,12 +127,12 @@ fn loss(jobs: &[&pb::BackupJob], lost_at: u64) -> (String, String) {
         let pb::JobRepository { snapshot, saved_at, .. } = volume.repositories.first()?;
         let (id, from, to) = (short_id(snapshot), utc_time(*saved_at), utc_time(lost_at.max(*saved_at)));
         Some(format!(
-            "volume {} is on {} with snapshot {id}, without the writes from {from} to {to}",
+            "volume {} went to {} with snapshot {id}, without the writes from {from} to {to}",
             volume.volume, job.node_name
         ))
     };
     let volumes = jobs.iter().flat_map(|job| job.volumes.iter().map(move |it| (*job, it)));
-    let advice = "if the machine returns, it keeps its copy, with any later writes".to_owned();
+    let advice = "the lost machine keeps its copy, with any later writes; this note ends after an hour".to_owned();
     (Vec::from_iter(volumes.filter_map(part)).join("; "), advice)
 }
 
