@@ -288,7 +288,7 @@ fn crash_before_the_position_is_stored_repeats_no_line() {
     assert_eq!(node.all(), clean("a b"));
     node.remove("shop_web.1");
     node.history.maintain();
-    assert_eq!((node.all(), node.segments("shop", "shop_web").len()), (clean("a b"), 2));
+    assert_eq!((node.all(), node.segments("shop", "shop_web").len()), (clean("a b"), 3));
 }
 
 #[test]
@@ -391,7 +391,7 @@ fn zeros_in_a_segment_cost_one_frame_and_cause_a_warning() {
         let offset = if place == 80 { end - 10 } else { second + place };
         fs::OpenOptions::new().write(true).open(&path).unwrap().write_all_at(&[0; 10], offset).unwrap();
         let (lines, warnings) = node.all();
-        assert!(lines == "a c" && warnings.contains("lines-1 is damaged"), "{place}: {lines}; {warnings}");
+        assert!(lines == "a c" && warnings.contains("last-1 is damaged"), "{place}: {lines}; {warnings}");
     }
 }
 

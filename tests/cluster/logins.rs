@@ -183,9 +183,10 @@ fn person_of_its_group_logs_in_to_the_dashboard_and_the_command_line() {
     browser.click("form", "Log in as chiefs with 10.99.0.1:8443");
     sign_in(&browser, "chiefs-1");
     browser.see("token:chiefs:chiefs-1@example.com");
-    has(&site.admin("token ls").ok(), "chiefs:chiefs-1");
+    let logins = || site.admin("token ls --format {{.Logins}}").ok();
+    has(&logins(), "chiefs-1");
     browser.click("footer", "Log out");
-    wait_for("the end of the login", SOON, || (!site.admin("token ls").ok().contains("chiefs:chiefs-1")).then_some(()));
+    wait_for("the end of the login", SOON, || (!logins().contains("chiefs-1")).then_some(()));
     browser.open(&format!("{}/ui/login?code=stolen&state=foreign", site.dashboard()));
     browser.see("This tab has not begun that login");
 }

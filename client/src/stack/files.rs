@@ -151,6 +151,10 @@ pub(super) fn refuse_remarks(remarks: &[Remark]) -> anyhow::Result<()> {
 /// only a warning, because the output does not include their content.
 pub(super) fn config(flags: &ConfigFlags) -> anyhow::Result<Exit> {
     let project = flags.files.project(flags.stack.as_deref(), flags.skip_interpolation)?;
+    // Users commit this file, so it must have neither their paths nor the values of `.env`.
+    if let Some(text) = &project.generated {
+        return print_exact(text).map(|()| Exit::Done);
+    }
     if !flags.skip_interpolation {
         let (Stack { remarks, .. }, problems) =
             convert(&project, &flags.files.machine(), false, &mut Notices::default())?;

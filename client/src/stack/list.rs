@@ -59,10 +59,11 @@ pub(crate) struct StackHistoryFlags {
     stack: String,
 }
 
-const STACK_COLUMNS: [Column; 9] = [
+const STACK_COLUMNS: [Column; 10] = [
     Column { header: "NAME", field: "Name" },
     Column { header: "SERVICES", field: "Services" },
     Column { header: "STATE", field: "State" },
+    Column { header: "RUNS", field: "Runs" },
     Column { header: "BRANCH", field: "Branch" },
     Column { header: "COMMIT", field: "Commit" },
     Column { header: "AUTHOR", field: "Author" },
@@ -72,7 +73,7 @@ const STACK_COLUMNS: [Column; 9] = [
 ];
 
 /// The columns if a stack is confined, and none follows a branch.
-const CONFINED_COLUMNS: [Column; 4] = [STACK_COLUMNS[0], STACK_COLUMNS[1], STACK_COLUMNS[2], STACK_COLUMNS[8]];
+const CONFINED_COLUMNS: [Column; 4] = [STACK_COLUMNS[0], STACK_COLUMNS[1], STACK_COLUMNS[2], STACK_COLUMNS[9]];
 
 const HISTORY_COLUMNS: [Column; 8] = [
     Column { header: "REVISION", field: "Revision" },

@@ -110,6 +110,7 @@ impl Loader<'_> {
             let mut service = mapping([("build", ".".into()), ("env_file", env_file.clone())]);
             if let Some(command) = processes.get(name) {
                 service.insert("command".into(), vec!["sh", "-c", &command.replace('$', "$$")].into());
+                service.insert("init".into(), true.into());
             }
             if name == WEB {
                 service.extend(mapping([
@@ -129,6 +130,7 @@ impl Loader<'_> {
         }
         let text = serde_yaml::to_string(&mapping([("services", services.into())])).map_err(io::Error::other);
         let path = absolute(&options.working_directory, GENERATED);
+        self.generated = text.as_ref().ok().cloned();
         self.read_ahead.insert(path.clone(), text);
         Ok(path)
     }

@@ -83,6 +83,8 @@ pub struct Project {
     /// The folder of the first file.
     pub(crate) folder: String,
     keeps_variables: bool,
+    /// The text of the Compose file that stands for a folder with only a Dockerfile.
+    pub generated: Option<String>,
     /// The remarks about variables and env files.
     pub remarks: Remarks,
 }
@@ -141,6 +143,7 @@ pub(super) struct Loader<'a> {
     /// The files that were read before their turn, for example to find the name. A pipe can be read
     /// only once.
     pub(super) read_ahead: BTreeMap<String, io::Result<String>>,
+    pub(super) generated: Option<String>,
 }
 
 /// The services of a file, before their `extends` is resolved.
@@ -160,6 +163,7 @@ impl<'a> Loader<'a> {
             including: Vec::new(),
             scopes: VariableScopes::default(),
             read_ahead: BTreeMap::new(),
+            generated: None,
         }
     }
 
@@ -193,7 +197,16 @@ impl<'a> Loader<'a> {
         self.read_service_files(&mut document, &scopes)?;
         self.remarks.tidy();
         let (remarks, keeps_variables) = (self.remarks.clone(), self.options.keeps_variables);
-        Ok(Project { name, document, inactive, variables: scopes, folder, keeps_variables, remarks })
+        Ok(Project {
+            name,
+            document,
+            inactive,
+            variables: scopes,
+            folder,
+            keeps_variables,
+            generated: self.generated.take(),
+            remarks,
+        })
     }
 
     /// Same as [`Loader::variables`], but `COMPOSE_DISABLE_ENV_FILE` can forbid `.env`. As in Compose,

@@ -35,6 +35,8 @@ fn procfile_adds_workers_and_an_awaited_job() {
         all.spec.services.iter().flat_map(|it| &it.dependencies).map(|it| (it.service.as_str(), it.condition()));
     assert_eq!(Vec::from_iter(awaited), [("shop_release", pb::DependencyCondition::Completed); 2]);
     assert_eq!(stack(&project.to_yaml()).spec, all.spec);
+    let printed = project.generated.unwrap();
+    assert!(printed.contains("build: .") && printed.contains("path: .env") && !printed.contains("KEY"), "{printed}");
 }
 
 #[test]

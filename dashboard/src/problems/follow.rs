@@ -24,7 +24,8 @@ const ERROR_PREFIX: &str = "skep: ";
 
 /// Adds the problems of a follower. That of a commit replaces that of its deploy, which has no log.
 pub(crate) fn add_follower(found: &mut Vec<Finding>, follower: &pb::Follower) {
-    for entry in follower.stacks.iter().filter(|entry| !follower.is_paused && entry.has_failed()) {
+    let is_told = |entry: &&pb::FollowedStack| entry.has_failed() || !entry.cancelled_by.is_empty();
+    for entry in follower.stacks.iter().filter(|_| !follower.is_paused).filter(is_told) {
         found.retain(|problem| !problem.id.starts_with(&format!("deploy/{}/", entry.stack)));
     }
     found.extend(of_follower(follower, now_ms()));

@@ -152,6 +152,13 @@ pub(crate) fn explain_rollback(state: &State, stack: &str, mut planned: StackTra
         return planned;
     };
     let mut notices = Vec::new();
+    if let Some(source) = source_of(state, stack, rollback.restores).filter(|it| !it.commit.is_empty()) {
+        let (number, commit) = (rollback.restores, &source.commit);
+        notices.push(match running_commit(state, entry).is_some_and(|running| running.starts_with(commit)) {
+            true => format!("revision {number} has the same commit {commit}; `skep stack history {stack}` has earlier ones for `--to`"),
+            false => format!("the stack returns to revision {number}, with commit {commit}"),
+        });
+    }
     if pause_of(state, follower, entry).is_none() {
         notices.push(format!("the follower deploys no commit until `{} --resume`", follow_command(&entry.stack)));
     }

@@ -164,7 +164,9 @@ fn shown_entry(state: &State, follower: &pb::Follower, entry: &FollowedStack, no
     // A variable that no service uses causes no revision.
     let unreleased_variables =
         if seen == FollowState::Deployed { Vec::new() } else { unreleased(state, follower, &entry.stack) };
-    FollowedStack { state: seen.into(), release: None, head, pause, wait, unreleased_variables, ..entry.clone() }
+    let running_commit = running_commit(state, entry).map(|it| it[..COMMIT_LEN].to_owned()).unwrap_or_default();
+    let state = seen.into();
+    FollowedStack { state, release: None, head, pause, wait, unreleased_variables, running_commit, ..entry.clone() }
 }
 
 /// Returns a follower as users see it.

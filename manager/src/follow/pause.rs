@@ -102,7 +102,7 @@ pub(super) fn queue_head(state: &State, entry: &mut FollowedStack) {
 }
 
 /// Releases new settings in the named stacks. They get the commit that runs if a user has chosen it. So do
-/// variables if the head has failed, which then gets another try.
+/// variables if the head has failed. It then gets another try, unless it has reached the stack and was rolled back.
 pub(super) fn release_settings(state: &State, follower: &mut pb::Follower, name: &str, new: NewSettings) {
     let means_all = follower.name.eq_ignore_ascii_case(name);
     let paused = Vec::from_iter(follower.stacks.iter().map(|entry| pause_of(state, follower, entry).is_some()));
@@ -114,7 +114,7 @@ pub(super) fn release_settings(state: &State, follower: &mut pb::Follower, name:
             FollowState::Waiting => false,
             own => own == FollowState::Replaced || is_replaced(state, entry),
         };
-        let is_due = !is_replaced && entry.state() != FollowState::Deployed;
+        let is_due = !is_replaced && !matches!(entry.state(), FollowState::Deployed | FollowState::RolledBack);
         let mut head = entry.head.clone().unwrap_or_else(|| pb::HeldCommit { commit: entry.commit.clone(), is_due });
         let is_chosen = is_paused || is_replaced || entry.head.as_ref().is_some_and(|head| !head.is_due);
         let has_failed = entry.head.is_some() || entry.exit_code != 0;

@@ -109,9 +109,9 @@ pub(super) fn without_counters(task: &TaskSpec) -> TaskSpec {
 pub(crate) fn source_of<'a>(state: &'a State, stack: &str, number: u64) -> Option<&'a pb::StackRevision> {
     let revision = state.stack(stack)?.1.revisions.iter().find(|it| it.number == number)?;
     let earlier = match revision.origin() {
-        pb::StackOrigin::Deploy => return Some(revision),
-        pb::StackOrigin::Rollback => revision.restores,
-        pb::StackOrigin::Found => number - 1,
+        StackOrigin::Deploy => return Some(revision),
+        StackOrigin::Rollback => revision.restores,
+        StackOrigin::Found => number - 1,
     };
     source_of(state, stack, earlier).or(Some(revision))
 }

@@ -134,7 +134,8 @@ mod tests {
     fn lines_that_cannot_be_written_are_counted_in_the_log() {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("logs");
-        let mut log = ContainerLog::open(&LogConfig::default(), &dir);
+        let files = Some(codec::FileLimits { file_bytes: 1 << 20, files: 1 });
+        let mut log = ContainerLog::open(&LogConfig { files, ..LogConfig::default() }, &dir);
         [&b"a\nb\n"[..], b"c\n"].iter().for_each(|chunk| log.write(0, chunk));
         std::fs::create_dir(&dir).unwrap();
         [b"d\n", b"e\n"].iter().for_each(|chunk| log.write(0, *chunk));

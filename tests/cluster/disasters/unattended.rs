@@ -13,7 +13,7 @@ fn deploy(machine: &Machine) -> CommandResult {
     let text = format!(
         "x-skep: {{recover_after: 30s}}\nsecrets: {{word: {{file: word}}}}\nvolumes: {{data: }}\nservices:\n  \
          db: {{{DATABASE}, {mounts}, deploy: {{{QUICK}}}}}\n  \
-         web: {{image: tools, command: [httpd, -f], stop_grace_period: 1ms, x-skep: {{http: 'http://shop.test'}}, \
+         web: {{image: tools, command: [httpd, -f], stop_grace_period: 1ms, x-skep: {{http: 'shop.test,tls=off'}}, \
          expose: [80], deploy: {{mode: global, {QUICK}}}}}\n"
     );
     for (name, content) in [("compose.yaml", text.as_str()), ("word", "secret\n"), ("sent", "file\n")] {

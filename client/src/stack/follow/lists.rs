@@ -104,6 +104,7 @@ pub(in super::super) fn fields(follower: &pb::Follower, entry: &pb::FollowedStac
         "Branch": entry.branch,
         "Commit": entry.short_commit(),
         "Author": entry.author,
+        "Runs": entry.running_commit,
         "Deploy": state,
         "LastLook": look,
         "Log": if follower.error.is_empty() { &entry.log } else { &follower.error },

@@ -78,6 +78,9 @@ impl SettingFlags {
     pub(super) fn spec(&self, address: &str) -> pb::FollowSpec {
         let (url, fragment) = address.split_once('#').unwrap_or((address, ""));
         let (branch, folder) = fragment.split_once(':').unwrap_or((fragment, ""));
+        // Who names a host has allowed it.
+        let host = self.http.iter().filter_map(|it| it.split([':', ',', '/', '=']).next());
+        let domain = host.filter(|it| !it.is_empty() && !it.contains('$')).map(|it| format!("domain={it}"));
         pb::FollowSpec {
             url: url.to_owned(),
             branch: branch.trim_start_matches("refs/heads/").to_owned(),
@@ -85,7 +88,7 @@ impl SettingFlags {
             compose_files: self.files.clone(),
             profiles: self.profiles.clone(),
             prune: self.prune,
-            allowed: self.allow.iter().map(ToString::to_string).collect(),
+            allowed: self.allow.iter().map(ToString::to_string).chain(domain).collect(),
             max_previews: self.max_previews.unwrap_or(0),
             resolve_image: self.resolve_image.clone().unwrap_or_default(),
             confine: self.confine,

@@ -224,12 +224,22 @@ impl FollowWait<'_> {
             FollowGoal::Variables if is_released && entry.has_failed() && entry.head.is_none() => Some(format!(
                 "{stack} runs the variables, but commit {commit} has failed again; see `skep stack follow {stack} --logs`"
             )),
-            FollowGoal::NextCommit if entry.state() == FollowState::Replaced || entry.head.is_some() => Some(format!(
-                "{stack} stays as it is until the next commit; `skep stack follow {stack} --redeploy` deploys the last one again"
-            )),
+            FollowGoal::Variables if entry.state() == FollowState::Deployed && entry.head.is_some() => {
+                let rest = if entry.pause.is_some() { "its follower stays paused".to_owned() } else { way_back(entry) };
+                Some(format!("{stack} runs the variables with commit {commit}; {rest}"))
+            }
+            FollowGoal::NextCommit if entry.state() == FollowState::Replaced || entry.head.is_some() => {
+                Some(format!("{stack} stays as it is until the next commit; {}", way_back(entry)))
+            }
             _ => None,
         }
     }
+}
+
+/// Returns the command that deploys a head that does not run, and warns of it.
+fn way_back(entry: &pb::FollowedStack) -> String {
+    let (head, command) = (entry.head.as_ref().map_or(&entry.commit, |it| &it.commit), follow_command(&entry.stack));
+    format!("`{command} --redeploy` brings back commit {head:.12}, which was rolled back, cancelled or replaced")
 }
 
 /// Returns whether a line has the form `SERVICE #STEP TEXT`.
@@ -261,8 +271,16 @@ fn failure(entry: &pb::FollowedStack, goal: FollowGoal) -> Option<anyhow::Error>
             .stale_files()
             .map(|(reason, advice)| anyhow!("deploy all files of commit {commit}: {reason}; {advice}")),
         FollowState::Deployed | FollowState::Replaced => {
-            let redeploy = format!("`{} --redeploy` deploys it now", follow_command(stack));
+            let redeploy = way_back(entry);
             let (why, way_out) = match &entry.pause {
+                // After `service rollback`, the services run different commits.
+                Some(pause) if pause.is_rollback && goal != FollowGoal::Head && entry.running_commit.is_empty() => {
+                    let way = format!(
+                        "`skep stack rollback --to REVISION {stack}` with a good one from `skep stack history {stack}`, \
+                         followed by `skep stack env apply {stack}`, releases them"
+                    );
+                    (pause.reason(), way)
+                }
                 Some(pause) if entry.waiting_commit().is_some() => {
                     (pause.reason(), format!("`{}` deploys it", pause.resume_command()))
                 }

@@ -28,11 +28,12 @@ impl Site {
                 return digits;
             }
             let digit = self.stored().stacks[0].commit[..1].to_owned();
-            if digit != "f" {
+            let code = [("f", 4), ("9", 3)].into_iter().find(|(it, _)| *it == digit).map_or(0, |(_, code)| code);
+            if code == 0 {
                 self.deploy(FOLLOWER, "shop", &format!("{digit}-{}", self.stored().generation));
                 self.complete();
             }
-            self.end(order, if digit == "f" { 4 } else { 0 });
+            self.end(order, code);
             digits += &digit;
         }
     }
@@ -110,6 +111,8 @@ fn decision_of_a_user_outlasts_pushes_and_variables() {
         ("edit-web undo-web c>c", "deployed"),
         ("key>b", "deployed"),
         ("f>f key>bf", "failed"),
+        ("9>9 key>b look", "deployed"),
+        ("9>9 key>b redeploy>9", "rolled back"),
         ("hotfix key c>c", "deployed"),
         ("build undo", "paused; cccccccccccc waits"),
         ("build pause resume>c", "deployed"),

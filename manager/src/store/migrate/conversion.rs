@@ -102,7 +102,9 @@ fn recorded_claims(state: &State, service: &Service) -> Vec<DataClaim> {
         for (mount, target) in view.written_targets().filter(|(mount, _)| view.own_claim(mount, slot).is_none()) {
             let source = view.source_on(&mount, slot, node, "");
             // The data of a removed node may return with its machine. Older nodes have only outdated copies.
-            let mark = state.node(node).map_or(Some(DataClaim::ASSUMED), |node| local_mark(node, &source));
+            // The claim of another service knows the id of that data, so an assumed one must not hide it.
+            let assumed = view.ties(slot).iter().all(|tie| tie.source != source).then_some(DataClaim::ASSUMED);
+            let mark = state.node(node).map_or(assumed, |node| local_mark(node, &source));
             if let Some(mark) = mark {
                 let lost_at =
                     if state.node(node).is_some() { Moment(0) } else { Moment(service.meta.created_at.0 + 1) };

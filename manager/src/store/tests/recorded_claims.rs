@@ -32,7 +32,7 @@ use crate::fixture::{World, pending};
 /// The levels with such a log, and their digests.
 const DIGESTS: [(u32, &str); 2] = [
     (5, "3d10e775e0a1cd69ea75238401518c001e63f37dbc6bc4b729f8ea8e965605a4"),
-    (8, "b9e20f36cfb0a4999cf275c78fd4ad61bcc26c4f3e0e9d8f02f9eab3371764ba"),
+    (8, "ccb337d10d854948b7615abc2450378b0900fcfce253689d1498ab63e23577ad"),
 ];
 
 /// The steps of a log, and those of them that are before the rise.
