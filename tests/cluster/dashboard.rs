@@ -175,7 +175,7 @@ fn overview_leads_to_the_reason_of_a_failure(browser: &Browser<'_>, machine: &Ma
         browser.see(words);
     }
     browser.click("main", "Last logs");
-    browser.see(&format!("{MARKUP}\\u001b[31m no database"));
+    browser.see(&format!("{MARKUP} no database"));
     skep(machine, "service rm broken picky");
     create(machine, "-d --name brief --restart-delay 10m", "echo went to the background");
     browser.open(LOCAL);

@@ -1,7 +1,7 @@
 # Keeps a floating address, or a DNS record, on a node that lives. See docs/lost-machine.md.
 # It is tested against a stand-in. No provider was called.
 #
-#   PROVIDER=hetzner ADDRESS=4711 PROVIDER_TOKEN=... skep stack deploy address
+#   PROVIDER=hetzner ADDRESS=4711 PROVIDER_TOKEN=... skep stack deploy --build address
 #
 # PROVIDER      ADDRESS                     also
 # hetzner       the id of the floating IP   configure the address on each node

@@ -95,7 +95,7 @@ fn example_moves_the_address_to_a_node_that_lives() {
         [("digitalocean", "/v2/reserved_ips/7/actions"), ("dyndns", "hostname=7"), ("hetzner", "/7/actions/assign")]
     {
         let mut deploy =
-            manager.skep_command(&["stack", "deploy", "-c", &format!("{example}/compose.yaml"), "address"]);
+            manager.skep_command(&["stack", "deploy", "--build", "-c", &format!("{example}/compose.yaml"), "address"]);
         deploy.envs([
             ("PROVIDER", kind),
             ("ADDRESS", "7"),

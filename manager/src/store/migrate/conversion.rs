@@ -106,8 +106,9 @@ fn recorded_claims(state: &State, service: &Service) -> Vec<DataClaim> {
             let assumed = view.ties(slot).iter().all(|tie| tie.source != source).then_some(DataClaim::ASSUMED);
             let mark = state.node(node).map_or(assumed, |node| local_mark(node, &source));
             if let Some(mark) = mark {
-                let lost_at =
-                    if state.node(node).is_some() { Moment(0) } else { Moment(service.meta.created_at.0 + 1) };
+                // No present node has taken the place of a removed home, so only one that joins later can.
+                let later = || Moment(state.nodes().map(|it| it.meta.created_at.0 + 1).max().unwrap_or(0));
+                let lost_at = if state.node(node).is_some() { Moment(0) } else { later() };
                 claims.push(DataClaim { mark, since: 0, lost_at, ..view.new_claim(&source, target, slot, node) });
             }
         }

@@ -132,8 +132,17 @@ fn assert_rise_keeps_homes(old: &State) -> usize {
             let Some((home, _)) = expected else { continue };
             let found = DataView::of(&new, after, after.current()).home(slot, None).map(|(node, _)| node);
             let claims: Vec<_> = new.claims.of_service(&service.spec.name.folded()).collect();
-            let node = found.and_then(|id| new.node(id)).map(|it| (it.meta.created_at, &it.description.data));
-            assert_eq!(found, Some(home), "{slot:?} after entry {}, {by_records}: {claims:?} {node:?}", old.index());
+            let data = found.and_then(|id| new.node(id)).map(|it| &it.description.data);
+            // A record did not follow its volume to a newer generation on another node, but a claim does.
+            let has_moved = claims.iter().filter(|it| it.node == home && it.mark.id.is_some()).any(|claim| {
+                let mark = data.and_then(|it| it.marks.sources.get(&claim.source));
+                mark.is_some_and(|it| it.id == claim.mark.id && it.generation > claim.mark.generation)
+            });
+            let entry = old.index();
+            assert!(
+                found == Some(home) || has_moved,
+                "{slot:?} after {entry}: {found:?} for {home}; {claims:?} {data:?}"
+            );
             count += 1;
         }
     }

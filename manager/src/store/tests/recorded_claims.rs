@@ -32,7 +32,7 @@ use crate::fixture::{World, pending};
 /// The levels with such a log, and their digests.
 const DIGESTS: [(u32, &str); 2] = [
     (5, "3d10e775e0a1cd69ea75238401518c001e63f37dbc6bc4b729f8ea8e965605a4"),
-    (8, "ccb337d10d854948b7615abc2450378b0900fcfce253689d1498ab63e23577ad"),
+    (8, "7ccad78732022b015741659af1508527d18f5d1d57cca32adf77325a1fa7f011"),
 ];
 
 /// The steps of a log, and those of them that are before the rise.
