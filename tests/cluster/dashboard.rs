@@ -280,7 +280,7 @@ fn viewer_is_refused(browser: &Browser<'_>, machine: &Machine) {
         ("services/noisy/logs", "50000"),
         ("services/web/history", "Version 4"),
         ("services/web", "Memory"),
-        ("services/web", "sh -c 'exec sleep 600'"),
+        ("services/web", "sh '<hidden>' '<hidden>'"),
         ("services/web", "COLOUR · the values need the role deployer"),
         ("services/web", "Ended tasks"),
     ] {

@@ -94,7 +94,7 @@ fn database_outlives_its_machines_in_a_ring() {
     images::prepare();
     let mut site = Site::deploy(Swarm::with(3, 0, serve_api));
     site.project.add_file("compose.override.yaml", UPLOADS);
-    site.skep("stack deploy notes").ok();
+    site.skep("stack deploy -c compose.yaml -c compose.override.yaml notes").ok();
     let megabytes = setting("SKEP_TEST_MEGABYTES", 10);
     in_database(&site.swarm, &format!("head -c {megabytes}M /dev/urandom >/uploads/large"));
     (0..setting("SKEP_TEST_LOSSES", 10)).for_each(|round| outage(&mut site, round));
