@@ -10,7 +10,7 @@ use crate::disasters::{restore, skep};
 use crate::support::swarm::Swarm;
 use crate::support::{Machine, SOON, can_run, wait_for};
 
-const PRINT_IDS: &str = "from database import transaction
+pub(super) const PRINT_IDS: &str = "from database import transaction
 with transaction() as cursor:
     cursor.execute('SELECT id FROM notes')
     for row in cursor: print(row['id'])";

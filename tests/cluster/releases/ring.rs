@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use super::clients::Clients;
-use super::losses::task_of;
+use super::losses::{PRINT_IDS, task_of};
 use super::{Site, images, serve_api};
 use crate::disasters::skep;
 use crate::support::swarm::Swarm;
@@ -31,7 +31,7 @@ fn in_database(swarm: &Swarm, script: &str) -> String {
 }
 
 fn numbers(text: &str) -> BTreeSet<u64> {
-    text.lines().filter_map(|line| line.trim().parse().ok()).collect()
+    text.split_whitespace().filter_map(|word| word.parse().ok()).collect()
 }
 
 /// Returns the notes in the copy that a returned machine has kept.
@@ -80,7 +80,8 @@ fn outage(site: &mut Site, round: usize) {
     let (manager, old) = (&site.swarm.machines[other], &site.swarm.machines[lost]);
     wait_for("the copy", SOON * 3, || skep(manager, "problems").out.find(&format!("{} has returned", old.hostname)));
     assert!(!runs(old), "two writers");
-    let stored = numbers(&in_database(&site.swarm, "psql -U postgres -Atc 'SELECT id FROM notes'"));
+    let (index, web) = task_of(&site.swarm, "notes_web");
+    let stored = numbers(&site.swarm.machines[index].skep(&["exec", &web, "python", "-c", PRINT_IDS]).ok());
     assert!(saved.is_subset(&stored) && all.is_subset(&notes_in_kept_copy(old)));
     assert_eq!(numbers(&in_database(&site.swarm, "ls /uploads")).len(), round + 1);
 }
@@ -96,7 +97,7 @@ fn database_outlives_its_machines_in_a_ring() {
     site.project.add_file("compose.override.yaml", UPLOADS);
     site.skep("stack deploy -c compose.yaml -c compose.override.yaml notes").ok();
     let megabytes = setting("SKEP_TEST_MEGABYTES", 10);
-    in_database(&site.swarm, &format!("head -c {megabytes}M /dev/urandom >/uploads/large"));
+    in_database(&site.swarm, &format!("dd if=/dev/urandom of=/uploads/large bs=1048576 count={megabytes}"));
     (0..setting("SKEP_TEST_LOSSES", 10)).for_each(|round| outage(&mut site, round));
 
     let home = task_of(&site.swarm, "notes_db").0;
