@@ -36,6 +36,7 @@ const FILES: &[&str] = &[
     "rescue",
     "follow",
     "history",
+    "node",
 ];
 
 #[expect(clippy::disallowed_methods, reason = "a build script: writes the descriptors")]
@@ -58,6 +59,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".skep.v1.HolderAnswer.data")
         .bytes(".skep.v1.HolderCall.data")
         .bytes(".skep.v1.ImageUpload.data")
+        .bytes(".skep.v1.LinkPart.data")
         .bytes(".skep.v1.LogLine.data")
         .bytes(".skep.v1.SnapshotChunk.audit")
         .bytes(".skep.v1.StackRevision.snapshot")
@@ -66,9 +68,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".skep.v1.SnapshotChunk.cluster")
         .boxed(".skep.v1.TunnelPart.copy")
         .boxed(".skep.v1.EdgeItem.item.route")
-        .boxed(".skep.v1.TunnelOffer.one_off")
-        .boxed(".skep.v1.TunnelOffer.port_test")
-        .boxed(".skep.v1.TunnelOffer.history")
+        .boxed(".skep.v1.TunnelPart.guest")
         .boxed(".skep.v1.AgentMessage.message.hello")
         .boxed(".skep.v1.AgentMessage.message.description")
         .boxed(".skep.v1.BackupPart.part.chunk")

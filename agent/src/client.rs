@@ -49,9 +49,8 @@ const PING_MAX: Duration = Duration::from_secs(30);
 /// HTTP/2 flow control window of one call: the maximum number of unread bytes from the manager.
 const CALL_WINDOW: u32 = 1 << 20;
 
-/// HTTP/2 flow control window of the whole connection, in bytes. Tunnels share this window with the
-/// session, and unread tunnel data uses up the window. The window is larger than all tunnels can
-/// fill, so a container that stops reading cannot block session messages.
+/// HTTP/2 flow control window of the whole connection, in bytes. Unread copies of images cannot fill it, so they
+/// block no message of the session.
 const CONNECTION_WINDOW: u32 = 256 * CALL_WINDOW;
 
 /// The reason why a connection to a manager failed.
@@ -203,6 +202,7 @@ async fn secure(address: String, config: Arc<ClientConfig>) -> Result<TokioIo<Tl
     let stream = timeout(TCP_MAX, TcpStream::connect(&address)).await??;
     stream.set_nodelay(true)?;
     setsockopt(&stream, sockopt::TcpUserTimeout, &SILENCE_MS_MAX)?;
+    socket2::SockRef::from(&stream).set_tcp_notsent_lowat(skep_api::node_link::UNSENT_BYTES_MAX)?;
     let name = ServerName::try_from(MANAGER_OU).expect("a DNS label");
     let secured = TlsConnector::from(config).connect(name, stream).await?;
     Ok(TokioIo::new(secured))

@@ -12,7 +12,7 @@
 //!
 //! [`node`] combines these decisions. [`session`] keeps the connection to a manager. [`contact`]
 //! records the last confirmed contact with a leader. [`identity`] holds the node's certificate,
-//! [`vault`] encrypts its keys, and [`logs`] sends the output of tasks. [`network`] connects the tasks
+//! and [`vault`] encrypts its keys. [`network`] connects the tasks
 //! to overlay networks and ingress ports.
 
 pub mod assignment;
@@ -23,7 +23,6 @@ mod error;
 pub mod executor;
 pub mod identity;
 pub mod keeper;
-pub mod logs;
 pub mod network;
 pub mod node;
 pub mod order;

@@ -3,12 +3,10 @@
 //! simulation allows tests with thousands of agents on one machine.
 
 use std::error::Error;
-use std::pin::Pin;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::Stream;
-use skep_proto::model::{Moment, NodeDescription, TaskId};
+use skep_proto::model::{NodeDescription, TaskId};
 use skep_proto::pb;
 
 use crate::order::{Exited, Fault, FaultKind, Recovered, Started, TaskOrder};
@@ -19,7 +17,7 @@ use crate::order::{Exited, Fault, FaultKind, Recovered, Started, TaskOrder};
 /// Calls for different tasks run concurrently. For one task, the agent makes only one call at a
 /// time, with two exceptions:
 ///
-/// - `wait` and `logs` run concurrently with the other calls.
+/// - `wait` runs concurrently with the other calls.
 /// - When the node leaves the cluster, a second `stop` with a shorter grace period can overlap the
 ///   first `stop`.
 ///
@@ -32,12 +30,9 @@ pub trait Executor: Send + Sync + 'static {
     /// If the machine's data cannot be read.
     async fn describe(&self) -> Result<NodeDescription, ExecError>;
 
-    /// Sets the host paths on which [`Executor::describe`] reports. Must not block.
-    fn watch_paths(&self, _paths: Vec<String>) {}
-
-    /// Sets the data to which slots are bound. Later tasks start on no other data with these names.
-    /// Must not block.
-    fn bind_data(&self, _bound: &pb::BoundCopies) {}
+    /// Takes the parts of the assignments that concern data: the host paths on which [`Executor::describe`] reports,
+    /// the data to which slots are bound, the moves and the backup jobs. Must not block.
+    fn take_data_orders(&self, _page: &pb::Assignments) {}
 
     /// Waits until the volumes or the watched paths differ from the last description.
     async fn data_changed(&self) {
@@ -84,7 +79,7 @@ pub trait Executor: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Uses a new session's connection to fetch secrets and to serve users who connect to tasks.
+    /// Uses a new session's connection for all calls to the leader.
     /// The agent cancels the call when the session ends.
     async fn serve_session(&self, _channel: tonic::transport::Channel) {}
 
@@ -151,53 +146,6 @@ pub trait Executor: Send + Sync + 'static {
     /// Measures a running task for the autoscaler. Returns `None` if the task does not run. The call
     /// takes at most two seconds.
     async fn measure(&self, probe: &pb::UsageProbe) -> Option<pb::TaskUsage>;
-
-    /// Reads the output of a task.
-    ///
-    /// # Errors
-    /// If the output of the task is not stored.
-    async fn logs(&self, task: TaskId, options: LogOptions) -> Result<LogStream, ExecError>;
-}
-
-/// The log lines of one task, oldest first. The stream ends at the end of the log. If the reader
-/// waits for new lines, the stream ends when the container ends.
-pub type LogStream = Pin<Box<dyn Stream<Item = Result<LogItem, ExecError>> + Send>>;
-
-/// An item of a log stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LogItem {
-    /// A line.
-    Line(LogLine),
-    /// All existing lines have been sent. This item is sent only if the reader follows the log.
-    CaughtUp,
-}
-
-/// Selects the lines to read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogOptions {
-    /// Whether to wait for new lines.
-    pub follow: bool,
-    /// Number of lines to read from the end of the log. `None` means all lines.
-    pub tail: Option<u64>,
-    /// Only lines that were written at or after this time are read.
-    pub since: Moment,
-    /// Whether to include standard output.
-    pub stdout: bool,
-    /// Whether to include standard error.
-    pub stderr: bool,
-}
-
-/// One line of output.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogLine {
-    /// Time when the line was written.
-    pub at: Moment,
-    /// Whether the line was written to standard error.
-    pub stderr: bool,
-    /// The line without its newline.
-    pub data: Vec<u8>,
-    /// Whether the line continues in the next item.
-    pub partial: bool,
 }
 
 /// A failed call of the executor. The field `source` contains the cause.

@@ -16,6 +16,7 @@ pub mod exit;
 pub mod json;
 pub mod limits;
 pub mod link;
+pub mod node_link;
 pub mod proof;
 pub mod tunnel;
 pub mod validate;

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
 use skep_proto::pb;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -26,6 +28,17 @@ pub fn outgoing(first: pb::TunnelPart) -> (mpsc::Sender<pb::TunnelPart>, Receive
     let (out, parts) = mpsc::channel(WAITING_PARTS_MAX);
     out.try_send(first).expect("a new queue has room");
     (out, ReceiverStream::new(parts))
+}
+
+/// The replies of a call that is a tunnel.
+pub type TunnelParts = BoxStream<'static, Result<pb::TunnelPart, Status>>;
+
+/// Answers a call that opens a tunnel to `socket`. The caller reports a tunnel that breaks.
+#[must_use]
+pub fn answer(mut socket: UnixStream, inbound: Streaming<pb::TunnelPart>) -> TunnelParts {
+    let (out, parts) = mpsc::channel(WAITING_PARTS_MAX);
+    tokio::spawn(async move { relay(&mut socket, out, inbound).await });
+    ReceiverStream::new(parts).map(Ok).boxed()
 }
 
 /// Copies bytes between a socket and a tunnel in both directions. Each direction can be closed

@@ -6,7 +6,7 @@ use std::time::Duration;
 use skep_agent::network::NetworkView;
 use skep_agent::order::{Exited, Recovered, Started, TaskOrder};
 use skep_agent::sim::{SimConfig, SimExecutor};
-use skep_agent::sys::{ExecError, Executor, LogOptions, LogStream};
+use skep_agent::sys::{ExecError, Executor};
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::digest::{KNOWN_ROUTES_HEADER, PartDigests, item_digest};
 use skep_proto::model::{DataKind, NodeData, NodeDescription, TaskId};
@@ -17,6 +17,7 @@ use tokio::sync::{Notify, watch};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::WatchStream;
 use tonic::metadata::MetadataValue;
+use tonic::service::Routes;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
@@ -30,6 +31,7 @@ pub(crate) struct SimMachine {
     new_volume: Notify,
     networks: Mutex<NetworkView>,
     routes: Mutex<pb::KnownRoutes>,
+    jobs: watch::Sender<Vec<pb::BackupJob>>,
 }
 
 impl SimMachine {
@@ -37,7 +39,14 @@ impl SimMachine {
     pub(crate) fn new(hostname: String) -> Self {
         let containers = SimExecutor::new(SimConfig { hostname, ..SimConfig::default() });
         let data = Mutex::new(NodeData { is_complete: true, ..NodeData::default() });
-        Self { containers, data, new_volume: Notify::new(), networks: Mutex::default(), routes: Mutex::default() }
+        Self {
+            containers,
+            data,
+            new_volume: Notify::new(),
+            networks: Mutex::default(),
+            routes: Mutex::default(),
+            jobs: watch::Sender::default(),
+        }
     }
 
     fn create_volume(&self, name: &str) {
@@ -80,10 +89,9 @@ async fn follow_routes(channel: Channel, known: &Mutex<pb::KnownRoutes>) -> Resu
 }
 
 /// Reports the success of each job at once.
-async fn take_snapshots(channel: Channel) -> Result<(), Status> {
-    let mut client = BackupAgentClient::new(channel);
-    let mut stream = client.watch_backup_jobs(pb::WatchBackupJobsRequest {}).await?.into_inner();
-    while let Some(pb::BackupJobs { jobs }) = stream.message().await? {
+async fn take_snapshots(channel: Channel, assigned: watch::Receiver<Vec<pb::BackupJob>>) -> Result<(), Status> {
+    let (mut client, mut assigned) = (BackupAgentClient::new(channel), WatchStream::new(assigned));
+    while let Some(jobs) = assigned.next().await {
         for mut job in jobs.into_iter().filter(|job| job.phase() == pb::BackupJobPhase::Running) {
             for repository in job.volumes.iter_mut().flat_map(|volume| &mut volume.repositories) {
                 repository.snapshot = job.id.repeat(4);
@@ -129,7 +137,14 @@ impl Executor for SimMachine {
 
     async fn serve_session(&self, channel: Channel) {
         let routes = repeat(|| follow_routes(channel.clone(), &self.routes));
-        tokio::join!(routes, repeat(|| take_snapshots(channel.clone())));
+        let link = skep_api::node_link::serve(channel.clone(), Routes::default(), || ());
+        tokio::join!(routes, link, repeat(|| take_snapshots(channel.clone(), self.jobs.subscribe())));
+    }
+
+    fn take_data_orders(&self, page: &pb::Assignments) {
+        if let Some(assigned) = &page.backup_jobs {
+            self.jobs.send_replace(assigned.jobs.clone());
+        }
     }
 
     fn update_networks(&self, page: pb::NetworkUpdate) {
@@ -166,9 +181,5 @@ impl Executor for SimMachine {
 
     async fn measure(&self, probe: &pb::UsageProbe) -> Option<pb::TaskUsage> {
         self.containers.measure(probe).await
-    }
-
-    async fn logs(&self, task: TaskId, options: LogOptions) -> Result<LogStream, ExecError> {
-        self.containers.logs(task, options).await
     }
 }

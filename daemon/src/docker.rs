@@ -15,16 +15,12 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
-use skep_agent::executor::tunnel::GuestApi;
-use skep_agent::network::NodeNetworks;
-use skep_docker::{CallMetadata, DockerApi, NodeInfo, RestrictedClient, SwarmStatus};
-use skep_network::mesh::Mesh;
-use skep_proto::model::rights::{PEER_HEADER, USER_HEADER};
-use skep_proto::model::{ApiToken, BearerToken, TaskId};
+use skep_docker::{DockerApi, NodeInfo, SwarmStatus};
+use skep_proto::model::rights::USER_HEADER;
+use skep_proto::model::{ApiToken, BearerToken};
 use skep_proto::pb;
 use skep_runtime::keeper::Keeper;
-use tokio::net::{TcpListener, UnixListener, UnixStream};
-use tokio::sync::watch;
+use tokio::net::{TcpListener, UnixListener};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -33,9 +29,6 @@ use super::socket::{delay_after_error, listen, remove_socket};
 use crate::audit::AuditQueue;
 use crate::docker_link;
 use crate::gate::Gate;
-use crate::grpc::network::send_report;
-use crate::grpc::port_test;
-use crate::history::HistoryFeed;
 use crate::origin::Origin;
 use crate::socket_group::admit_to_socket;
 
@@ -80,40 +73,6 @@ pub(crate) struct DockerListeners {
 pub(crate) struct DockerServer {
     api: DockerApi,
     _tasks: Vec<AbortOnDropHandle<()>>,
-}
-
-/// Creates the handler for tunnel connections to tasks. Also returns a channel on which the caller
-/// must later send the Docker API to the handler. The API cannot be a parameter, because the agent
-/// needs the handler before the API exists. Tunnel connections wait until the API arrives.
-pub(crate) fn guest_api(
-    mesh: Mesh,
-    networks: NodeNetworks,
-    history: Arc<HistoryFeed>,
-) -> (watch::Sender<Option<DockerApi>>, GuestApi) {
-    let (sender, receiver) = watch::channel(None::<DockerApi>);
-    let api = GuestApi(Arc::new(move |stream: UnixStream, offer: pb::TunnelOffer| {
-        let (mut receiver, mesh) = (receiver.clone(), mesh.clone());
-        let networks = networks.clone();
-        let history = Arc::clone(&history);
-        Box::pin(async move {
-            if let Some(question) = offer.history {
-                return history.answer(stream, *question).await;
-            }
-            if offer.wants_network_report {
-                return send_report(stream, mesh, &networks).await;
-            }
-            if let Some(test) = &offer.port_test {
-                return port_test::send_result(stream, test).await;
-            }
-            let api = receiver.wait_for(Option::is_some).await.ok().and_then(|api| api.clone());
-            if let Some((api, task)) = api.zip(TaskId::from_bytes(&offer.task).ok()) {
-                let pb::TunnelOffer { user, peer, denies_privileges, .. } = offer;
-                let origin = CallMetadata::default().with(PEER_HEADER, &peer);
-                api.serve_guest(stream, RestrictedClient { task, user, denies_privileges }, origin).await;
-            }
-        })
-    }));
-    (sender, api)
 }
 
 impl DockerOptions {

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::address::{self, BRIDGE_NAME, candidates};
-use super::docker::{SwarmInfo, guest_api};
+use super::docker::SwarmInfo;
 use super::gate::Gate;
 use super::membership::{Membership, MembershipConfig, STOP_TIME_MAX};
 use super::options::DaemonOptions;
@@ -181,13 +181,12 @@ fn membership_config(
 ) -> anyhow::Result<(MembershipConfig, watch::Sender<Option<DockerApi>>)> {
     let networks = NodeNetworks::new(Arc::clone(runtime), options.run_dir.join("swarm-networks"));
     let history = crate::history::HistoryFeed::open(&options.history, &options.data_dir, networks.clone());
-    let (publish_api, api) = guest_api(runtime.mesh().clone(), networks.clone(), Arc::clone(&history));
+    let (publish_api, docker) = watch::channel(None);
     engine.containers.set_cluster_networks(Arc::new(networks.clone()));
     let config = MembershipConfig {
         tasks: TaskSettings {
             dir: options.run_dir.join(TASKS_DIR),
             gateway: runtime.network().bridge_address().addr(),
-            api,
             networks,
             units,
         },
@@ -203,6 +202,7 @@ fn membership_config(
         managers: options.manager.iter().map(|text| address::remote(text)).collect::<anyhow::Result<_>>()?,
         keeper: keeper.clone(),
         history,
+        docker,
         task_sockets: TaskSockets::take_over(keeper, publish_api.subscribe()).into(),
     };
     Ok((config, publish_api))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -32,6 +32,9 @@ const WARNINGS_MAX: usize = 20;
 /// Number of points in one message.
 const POINTS_PER_SERIES: usize = 2_000;
 
+/// Passes a message to the leader, and waits while it reads too slowly.
+pub(crate) type SendAnswer<'a> = &'a mut dyn FnMut(pb::HistoryAnswer) -> io::Result<()>;
+
 pub(crate) struct SegmentFile {
     pub series: SeriesName,
     kind: SegmentKind,
@@ -56,7 +59,7 @@ pub(crate) struct HistoryScan<'a> {
     pub sources_sent: u32,
     /// The services that have got one of the selected requests.
     pub served: BTreeSet<SeriesName>,
-    out: &'a mut dyn Write,
+    out: SendAnswer<'a>,
     bytes: usize,
     sent: Instant,
     warned: BTreeSet<String>,
@@ -64,11 +67,11 @@ pub(crate) struct HistoryScan<'a> {
 }
 
 impl NodeHistory {
-    /// Writes the answer to a question, as length-delimited messages.
+    /// Sends the answer to a question about the past.
     ///
     /// # Errors
     /// If the reader has gone.
-    pub fn answer(&self, question: &pb::HistoryQuestion, out: &mut dyn Write) -> io::Result<()> {
+    pub fn answer(&self, question: &pb::HistoryQuestion, out: SendAnswer<'_>) -> io::Result<()> {
         let running = self.scans.fetch_add(1, Ordering::Relaxed);
         let lane = self.lanes.iter().find_map(Mutex::try_lock).unwrap_or_else(|| self.lanes[running % 2].lock());
         let mut scan = HistoryScan {
@@ -105,8 +108,6 @@ impl HistoryScan<'_> {
         }
         let is_named = !self.answer.found.is_empty() || (self.question.selectors.is_empty() && !all.is_empty());
         self.warn_of_bounds(is_named);
-        // The first message tells the leader that this version has a history.
-        self.send()?;
         match self.question.topic() {
             HistoryTopic::Lines => self.send_lines(),
             HistoryTopic::Requests => self.send_requests(),
@@ -116,7 +117,9 @@ impl HistoryScan<'_> {
                 self.answer.purged_bytes += self.history.purge(series)?;
                 self.grow(0)
             }),
-            HistoryTopic::Unspecified => Err(io::Error::other("its version does not know the question; upgrade it")),
+            HistoryTopic::Unspecified | HistoryTopic::OwnLogs => {
+                Err(io::Error::other("its version does not know the question; upgrade it"))
+            }
         }
     }
 
@@ -279,9 +282,9 @@ impl HistoryScan<'_> {
     }
 
     fn send(&mut self) -> io::Result<()> {
-        let message = std::mem::take(&mut self.answer).encode_length_delimited_to_vec();
+        let message = std::mem::take(&mut self.answer);
         // A slow reader must not keep others from scanning.
-        MutexGuard::unlocked_fair(&mut self.lane, || self.out.write_all(&message))?;
+        MutexGuard::unlocked_fair(&mut self.lane, || (self.out)(message))?;
         self.bytes = 0;
         self.sent = Instant::now();
         Ok(())

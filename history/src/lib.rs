@@ -14,6 +14,7 @@
 //!
 //! `frame` is the format, and `segments` and `ring` are the files. `live` links the logs, `seal` turns them into
 //! frames, and `budget` removes old data. `answer` serves a question, with `lines` for the search.
+//! `own_logs` reads and follows the files of existing tasks, for `service logs`.
 
 mod answer;
 mod budget;
@@ -22,6 +23,7 @@ mod frame;
 mod lines;
 mod live;
 mod node;
+mod own_logs;
 mod records;
 mod requests;
 mod ring;

@@ -159,7 +159,14 @@ impl LogCursor {
 
     fn select(&mut self, record: &LineRecord<'_>, filter: &LineFilter, range: &RangeInclusive<u64>) {
         let LineRecord { time_ns, stderr, text, .. } = *record;
-        let line = |is_context| pb::PastLine { source: 0, time_ns, stderr, data: text.to_vec(), is_context };
+        let line = |is_context| pb::PastLine {
+            source: 0,
+            time_ns,
+            stderr,
+            data: text.to_vec(),
+            is_context,
+            is_partial: false,
+        };
         if !range.contains(&time_ns) {
             return;
         }

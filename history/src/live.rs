@@ -97,7 +97,7 @@ impl LiveLog {
         }
     }
 
-    fn folders(&self) -> Vec<PathBuf> {
+    pub(crate) fn folders(&self) -> Vec<PathBuf> {
         self.originals.lock().clone()
     }
 

@@ -1,5 +1,7 @@
 //! Tests the history with real files, which the runtime's own writer fills.
 
+mod own_logs;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -100,13 +102,8 @@ impl TestNode {
     }
 
     fn answer(&self, question: &pb::HistoryQuestion) -> pb::HistoryAnswer {
-        let mut bytes = Vec::new();
-        self.history.answer(question, &mut bytes).unwrap();
-        let mut rest = &bytes[..];
         let mut all = pb::HistoryAnswer::default();
-        while !rest.is_empty() {
-            all.merge_length_delimited(&mut rest).unwrap();
-        }
+        self.history.answer(question, &mut |part| Ok(all.merge(&part.encode_to_vec()[..])?)).unwrap();
         assert_eq!((all.is_last, &*all.failure, &*all.refusal), (true, "", ""));
         all
     }

@@ -33,7 +33,8 @@
 //! `follow`, [`api`].
 //! Every component may use these modules:
 //! - [`caller`]: the caller of a request, and its permissions.
-//! - [`net`]: the listener on the manager's TCP port. It identifies callers by their certificates.
+//! - [`net`]: the listener on the manager's TCP port. It identifies callers by their certificates, and
+//!   has the links through which the leader calls nodes.
 //! - [`status`]: the gRPC code of each error.
 //! - [`group`]: the members of the Raft group.
 //! - [`feature`]: feature levels. They let managers of two versions work together.
@@ -72,7 +73,6 @@ pub mod history;
 pub mod images;
 pub mod leader;
 pub mod limits;
-pub mod logs;
 pub mod membership;
 pub mod net;
 pub mod orchestrator;

@@ -81,8 +81,8 @@ pub(crate) const ANONYMOUS_IDLE_MAX: Duration = Duration::from_secs(5);
 /// for an election and a write, which take a few seconds.
 pub(crate) const ANONYMOUS_LIFE_MAX: Duration = Duration::from_secs(60);
 
-/// Maximum number of connections with a certificate. A cluster has up to 5,000 nodes, and each node
-/// has one or two connections. At the limit, a new connection evicts the oldest connection of the
+/// Maximum number of connections with a certificate. A cluster has up to 10,000 nodes, and a worker
+/// usually has one connection. At the limit, a new connection evicts the oldest connection of the
 /// node that has the most connections.
 pub(crate) const NODE_CONNECTIONS_MAX: usize = 16_384;
 
@@ -99,8 +99,8 @@ pub(crate) const FILES_RESERVED: usize = 1_024;
 
 // Limits on requests to the managers' port.
 
-/// Maximum number of concurrent calls on a connection with a certificate. An agent makes one call
-/// for its session, one for log requests, one for each user who is reading logs, and a few others.
+/// Maximum number of concurrent calls on a connection with a certificate. Only a manager that
+/// forwards calls needs many.
 pub(crate) const STREAMS_MAX: u32 = 1_024;
 
 /// Maximum number of forwarded calls on one connection to the leader. At the limit, the manager
@@ -116,17 +116,13 @@ pub(crate) const FORWARD_CONNECTIONS_MAX: usize = 8;
 pub const CALL_WINDOW: u32 = 1 << 20;
 
 /// HTTP/2 flow control window of a node's connection: the limit on unread bytes over all its calls.
-/// A full window would block the node's heartbeats. Slow users leave log and tunnel data unread, so
-/// the window is large enough for all 128 log readers and [`TUNNELS_MAX`] tunnels of a node.
+/// A full window would block the node's heartbeats. Slow tasks leave the data of forwarded tunnels
+/// unread, so the window is large enough for [`TUNNELS_MAX`] tunnels and all copies of images.
 pub const CONNECTION_WINDOW: u32 = 320 * CALL_WINDOW;
 
 /// Maximum number of open connections between users and tasks. A command such as `exec` needs one
 /// or two.
 pub const TUNNELS_MAX: usize = 128;
-
-/// Maximum size in bytes of a node's report about its networks. A larger report is refused. The
-/// limit is enough for about 10,000 devices, tables and ports.
-pub(crate) const NETWORK_REPORT_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of images that are copied between nodes at the same time. At the limit, other
 /// nodes must wait. All copies pass through the leader, and [`CONNECTION_WINDOW`] is large enough
@@ -202,11 +198,6 @@ pub use skep_proto::model::text::{ENGINE_LABELS_BYTES_MAX, NAME_BYTES_MAX, REASO
 /// larger.
 pub(crate) const MANAGERS_NAMED_MAX: usize = 64;
 
-/// Maximum size in bytes of a log message from an agent. An agent sends at most 256 KiB of lines,
-/// plus one line of up to 16 KiB. The limit leaves room for the manager to add names to each line,
-/// because the resulting message to the user must fit into 4 MiB.
-pub(crate) const LOG_MESSAGE_BYTES_MAX: usize = 1 << 20;
-
 // Limits on calls about tasks and networks.
 
 /// Maximum number of network attachments on one node. Further attachments are refused, because each
@@ -225,8 +216,7 @@ pub(crate) const ATTACHMENT_TEXT_LEN_MAX: usize = 253;
 /// a node object contains all of the node's attachments and must fit into one API reply.
 pub(crate) const ATTACHMENT_NAMES_BYTES_MAX: usize = 1_024;
 
-/// Maximum time to wait for a node to accept a tunnel. This includes the time that the node needs
-/// to connect to a new leader.
+/// Maximum time to wait for a node to accept a tunnel.
 pub(crate) const TUNNEL_ACCEPT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum time to wait for a node's report about its networks. The node sends test packets for up
@@ -254,11 +244,6 @@ pub(crate) const HELLO_TIME_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent readers of logs. Each reader needs a stream and some queues. A
 /// cluster rarely has more than a few readers.
 pub(crate) const LOG_READERS_MAX: usize = 256;
-
-/// Maximum number of log subscriptions that wait to be sent to an agent. Above the limit, a reader
-/// gets a warning instead of this node's logs. A node serves at most 128 readers, so a longer queue
-/// would not help.
-pub(crate) const LOG_SUBSCRIPTIONS_MAX: usize = 128;
 
 /// Maximum size in bytes of a proposal, which becomes one Raft log entry. This size is enough for
 /// about 500,000 task placements. A larger proposal is refused, and must be split.

@@ -2,6 +2,7 @@
 //! errors of all components. The gRPC message contains the whole error chain, so a user sees in one
 //! line what failed and why.
 
+use crate::net::NodeFailure;
 use std::error::Error;
 
 use skep_proto::chain::chain;
@@ -23,7 +24,6 @@ use crate::forward::ForwardError;
 use crate::guard::{GuardError, LoginError};
 use crate::history::HistoryError;
 use crate::images::ClusterImageError;
-use crate::logs::LogError;
 use crate::membership::MembershipError;
 use crate::routes::{PauseError, UnknownRoute};
 use crate::store::{FileError, ProposeError, Refusal};
@@ -306,7 +306,10 @@ impl From<AccessError> for Status {
             AccessError::Write(error) => propose_code(error),
             AccessError::NoContainer { .. } => Code::OutOfRange,
             AccessError::Full { .. } | AccessError::TooFrequent => Code::ResourceExhausted,
-            AccessError::Silent { .. } | AccessError::NoReport { .. } | AccessError::Broken => Code::Unavailable,
+            AccessError::Node { failure: NodeFailure::Old(_) | NodeFailure::Refused(_), .. } => {
+                Code::FailedPrecondition
+            }
+            AccessError::Node { .. } | AccessError::Broken => Code::Unavailable,
         };
         status(code, &error)
     }
@@ -323,19 +326,6 @@ impl From<OneOffError> for Status {
             | OneOffError::NoData { .. }
             | OneOffError::SecondServer(_)
             | OneOffError::Node { .. } => Code::FailedPrecondition,
-        };
-        status(code, &error)
-    }
-}
-
-impl From<LogError> for Status {
-    fn from(error: LogError) -> Self {
-        let code = match &error {
-            LogError::Caller(error) => return (*error).into(),
-            LogError::Message(_) | LogError::NoSubscription => Code::InvalidArgument,
-            LogError::UnknownSubscription => Code::NotFound,
-            LogError::ForeignTask { .. } => Code::PermissionDenied,
-            LogError::Full { .. } => Code::ResourceExhausted,
         };
         status(code, &error)
     }

@@ -25,7 +25,6 @@ pub mod client;
 pub mod convert;
 pub mod derived;
 pub mod disk;
-pub mod merge;
 pub mod model;
 pub mod new_fields;
 mod omitted;

@@ -199,7 +199,6 @@ fn manager_components_do_not_depend_on_each_other() {
         "requests",
         "stack",
         "volumes",
-        "logs",
         "forward",
         "membership",
         "raft",

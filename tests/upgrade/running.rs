@@ -87,12 +87,10 @@ fn upgrade(swarm: &mut Swarm, index: usize) {
     });
 }
 
-/// Replaces all tasks, and checks that each successor has the rows of its slot.
 fn replace_tasks(manager: &Machine) {
     for service in ["shop_named", "shop_single", "shop_several"] {
         skep(manager, &format!("service update --force --timeout 2m {service}")).ok();
     }
-    TASKS.iter().for_each(|task| wait_for_own_rows(manager, task));
 }
 
 #[test]
@@ -109,13 +107,17 @@ fn data_survives_the_upgrade_from_the_last_release() {
         nodes.for_each(|index| upgrade(&mut swarm, index));
         if swarm.machines.iter().all(|machine| machine.binary == Path::new(SKEP)) {
             wait_for_value("the feature level", NEWEST.0, || feature_level(&swarm.machines[0]));
+            TASKS.iter().for_each(|task| wait_for_own_rows(&swarm.machines[0], task));
+        } else {
+            let refusal = skep(&swarm.machines[0], "exec shop_named.1 true").err;
+            assert!(refusal.contains("still runs Skep 0.4.0 (see `skep swarm upgrade`)"), "{refusal}");
         }
-        TASKS.iter().for_each(|task| wait_for_own_rows(&swarm.machines[0], task));
         assert_eq!(containers(&swarm), before);
         replace_tasks(&swarm.machines[0]);
     }
 
     let manager = &swarm.machines[0];
+    TASKS.iter().for_each(|task| wait_for_own_rows(manager, task));
     let refusal = deploy(manager, "gone", &GONE.replace("stock", "other")).refused(1);
     assert!(refusal.contains("gone_stock") && refusal.contains("--allow-new-data"), "{refusal}");
     deploy(manager, "gone", GONE).ok();

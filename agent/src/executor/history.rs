@@ -7,6 +7,7 @@ use skep_history::{NodeHistory, ServiceUse};
 use skep_proto::model::ServiceId;
 use skep_proto::model::stack::stack_of;
 use skep_proto::pb;
+use skep_runtime::container::LogTarget;
 use skep_runtime::{ContainerId, ContainerStatus, Runtime};
 
 use super::describe::{describe, read_machine_facts};
@@ -28,7 +29,10 @@ pub(super) fn follow(history: &NodeHistory, runtime: &Runtime, order: &TaskOrder
         spec_version: order.template.spec_version,
         ..Default::default()
     };
-    containers.iter().for_each(|id| history.follow(id.as_str(), source.clone(), &runtime.log_dirs(id)));
+    for id in containers {
+        let is_unlogged = runtime.inspect(id).is_ok_and(|info| info.spec.log == LogTarget::None);
+        history.follow(id.as_str(), pb::LineSource { is_unlogged, ..source.clone() }, &runtime.log_dirs(id));
+    }
 }
 
 /// Returns the hours that the history holds, if they are fewer than three days. A short flood does not fill half of it.

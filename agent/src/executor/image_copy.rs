@@ -7,21 +7,19 @@ use std::io;
 use std::os::unix::net::UnixStream as BlockingStream;
 use std::time::Duration;
 
+use skep_api::tunnel::{TunnelParts, answer, outgoing, relay};
 use skep_image::{Digest, ImageError, ImageStore};
 use skep_image_reference::ImageReference;
 use skep_proto::chain::chain;
 use skep_proto::model::TaskId;
 use skep_proto::pb;
-use skep_proto::pb::task_access_client::TaskAccessClient;
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
-use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::manager::ManagerLink;
-use super::tunnel::{outgoing, relay};
 
 /// Idle timeout: a copy fails if the leader or the other node stops sending or reading for this
 /// long.
@@ -155,23 +153,17 @@ async fn open(
     }
 }
 
-/// Accepts a tunnel, and sends the image whose digest is in the leader's offer.
-pub(super) async fn send(
-    mut client: TaskAccessClient<Channel>,
-    offer: pb::TunnelOffer,
-    images: ImageStore,
-) -> Result<(), Status> {
-    let digest = Digest::parse(&offer.image_digest).map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let (out, parts) = outgoing(pb::TunnelPart { id: offer.id, ..Default::default() });
-    let inbound = client.accept_tunnel(parts).await?.into_inner();
-    let (mut near, far) = socket_pair()?;
-    let sending = spawn_blocking(move || images.send_copy(&digest, far));
-    let relayed = relay(&mut near, out, inbound).await;
-    drop(near);
-    if let Ok(Err(error)) = sending.await {
-        tracing::warn!(digest = %offer.image_digest, node = %offer.user, %error, "an image could not be sent to another node");
-    }
-    relayed
+/// Sends the image that the first message of a tunnel names.
+pub(super) async fn send(images: ImageStore, mut inbound: Streaming<pb::TunnelPart>) -> Result<TunnelParts, Status> {
+    let image = inbound.message().await?.and_then(|first| first.copy?.image).unwrap_or_default();
+    let digest = Digest::parse(&image.digest).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let (near, far) = socket_pair()?;
+    spawn_blocking(move || {
+        if let Err(error) = images.send_copy(&digest, far) {
+            tracing::warn!(%digest, %error, "an image could not be sent to another node");
+        }
+    });
+    Ok(answer(near, inbound))
 }
 
 /// Returns two connected sockets. The first is for the tunnel, and the second is for the thread of

@@ -4,7 +4,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_image::ImageStore;
 use skep_image::registry::Credentials;
 use skep_proto::model::TaskId;
 use skep_proto::pb;
@@ -15,17 +14,15 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use zeroize::Zeroizing;
 
-use super::tunnel::{self, GuestApi};
-
 /// Delay before a call is retried after the connection to the manager was lost.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-
-/// Delay before a long-lived stream is reopened.
-const LISTEN_DELAY: Duration = Duration::from_secs(5);
 
 /// Capacity of each task's queue of file change notices. If the queue overflows, the task fetches
 /// its files again, even though they may be unchanged.
 const NOTICES_MAX: usize = 64;
+
+/// The number of the newest session, and its connection to the leader while it lasts.
+pub type Sessions = watch::Receiver<(u64, Option<Channel>)>;
 
 /// The content of one secret or config of a task.
 pub(super) struct ReceivedFile {
@@ -64,16 +61,13 @@ pub(super) struct ManagerLink {
     /// The newest session's sequence number and its connection. The connection is valid only while
     /// `serve` runs for that session.
     session: watch::Sender<(u64, Option<Channel>)>,
-    /// Whether any task on this node has ever subscribed to updates of its secrets or configs.
-    has_followers: watch::Sender<bool>,
     /// The notices about changed secrets and configs.
     file_changes: broadcast::Sender<Arc<pb::FileChanges>>,
 }
 
 impl Default for ManagerLink {
     fn default() -> Self {
-        let (session, has_followers) = Default::default();
-        Self { session, has_followers, file_changes: broadcast::Sender::new(NOTICES_MAX) }
+        Self { session: Default::default(), file_changes: broadcast::Sender::new(NOTICES_MAX) }
     }
 }
 
@@ -91,34 +85,23 @@ impl Drop for SessionGuard<'_> {
 impl ManagerLink {
     /// Uses the connection of a session for all calls to the manager. Runs until the caller drops
     /// the future.
-    pub(super) async fn serve(&self, channel: Channel, api: &GuestApi, images: &ImageStore) -> Infallible {
+    pub(super) async fn serve(&self, channel: Channel) -> Infallible {
         let mut number = 0;
         self.session.send_modify(|session| {
             number = session.0 + 1;
             *session = (number, Some(channel.clone()));
         });
         let _guard = SessionGuard(self, number);
-        tokio::select! {
-            never = repeat(|| tunnel::listen(&channel, api, images)) => never,
-            never = repeat(|| self.watch_files(&channel)) => never,
-        }
+        std::future::pending().await
     }
 
-    /// Forwards the manager's notifications about new versions of secrets and configs. Opens the
-    /// stream only when a task needs these notifications, which is rare.
-    async fn watch_files(&self, channel: &Channel) -> Result<(), Status> {
-        drop(self.has_followers.subscribe().wait_for(|has| *has).await);
-        let mut notices = TaskAccessClient::new(channel.clone()).watch_files(pb::Empty {}).await?.into_inner();
-        while let Some(notice) = notices.message().await? {
-            // `send` fails if no task is waiting for new versions of its files.
-            drop(self.file_changes.send(Arc::new(notice)));
-        }
-        Ok(())
+    /// Passes a notice of the leader on to the tasks that follow their files, if there are any.
+    pub(super) fn note_file_changes(&self, notice: pb::FileChanges) {
+        drop(self.file_changes.send(Arc::new(notice)));
     }
 
     /// Subscribes to notices about changed secrets and configs.
     pub(super) fn file_changes(&self) -> FileNotices {
-        self.has_followers.send_replace(true);
         FileNotices(self.file_changes.subscribe())
     }
 
@@ -129,7 +112,7 @@ impl ManagerLink {
         channel.expect("the link owns the sender")
     }
 
-    pub(super) fn sessions(&self) -> watch::Receiver<(u64, Option<Channel>)> {
+    pub(super) fn sessions(&self) -> Sessions {
         self.session.subscribe()
     }
 
@@ -187,15 +170,6 @@ impl ManagerLink {
                 result => return result,
             }
         }
-    }
-}
-
-async fn repeat<F: Future<Output = Result<(), Status>>>(listen: impl Fn() -> F) -> Infallible {
-    loop {
-        if let Err(status) = listen().await {
-            tracing::debug!(%status, "a stream from the manager has ended; will try again");
-        }
-        sleep(LISTEN_DELAY).await;
     }
 }
 

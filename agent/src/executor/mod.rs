@@ -30,8 +30,8 @@
 //!   fails or the task becomes unhealthy, the executor first stops the task and then reports the
 //!   failure (`supervisor.rs`).
 //!
-//! [`options`] converts mounts and other options, and [`tunnel`] serves users who connect to a task
-//! through a manager. [`template`] expands templates, [`container`] converts a task into a
+//! [`options`] converts mounts and other options, and the daemon passes the leader's
+//! calls on (`run/calls.rs`). [`template`] expands templates, [`container`] converts a task into a
 //! container, [`describe`] describes the machine, [`units`] chooses GPUs and other generic
 //! resources, and [`run`] calls the runtime.
 
@@ -57,13 +57,15 @@ mod supervisor;
 mod sys;
 mod task_dir;
 pub mod template;
-pub mod tunnel;
 pub mod units;
 mod usage;
 mod volume_moves;
 
 pub use api_socket::ApiSocketServer;
+pub use cluster_images::{ExchangeError, ImageExchange};
 pub use inventory::{data_of_services, data_refusal, required_copies, with_scratch_recorded};
 pub use load::disk_space;
+pub use manager::Sessions;
 pub use run::RuntimeExecutor;
 pub use supervisor::{TaskSettings, remove_task_files};
+pub use volume_moves::requests as volume_requests;

@@ -1,5 +1,6 @@
 //! An executor that runs tasks as containers of the engine.
 
+mod calls;
 mod image_volumes;
 mod images;
 mod namespaces;
@@ -16,18 +17,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::StreamExt;
 use skep_engine::container::{ContainerConfig, ContainerError, Containers, NewContainer, RemoveRequest, StopRequest};
 use skep_history::NodeHistory;
 use skep_image::parse_reference;
 use skep_image::registry::Registries;
 use skep_proto::model::confine;
 use skep_proto::model::spec::STOP_GRACE_DEFAULT;
-use skep_proto::model::{ContainerSpec, Moment, MountKind, NodeDescription, TaskId};
+use skep_proto::model::{ContainerSpec, MountKind, NodeDescription, TaskId};
 use skep_proto::pb;
-use skep_runtime::container::LogTarget;
-use skep_runtime::logs::{self, LogQuery, Stream};
 use skep_runtime::{ContainerId, ContainerStatus, Runtime, RuntimeError};
+use tokio::sync::watch;
 use tonic::transport::Channel;
 
 use self::image_volumes::UnstartedTasks;
@@ -44,7 +43,7 @@ use super::volume_moves::VolumeMover;
 use crate::network::NodeNetworks;
 use crate::network::run::ConnectTaskError;
 use crate::order::{Exited, FaultKind, Recovered, Started, TaskOrder};
-use crate::sys::{ExecError, Executor, LogItem, LogLine, LogOptions, LogStream};
+use crate::sys::{ExecError, Executor};
 use crate::task::RETRY_DELAY;
 
 /// Exit code of a task whose real exit code is unknown. Docker uses the same code for its own
@@ -72,6 +71,7 @@ pub struct RuntimeExecutor {
     /// The images for which the registry has accepted the login of a service.
     proven_images: parking_lot::Mutex<std::collections::BTreeSet<(skep_proto::model::ServiceId, String)>>,
     history: Option<Arc<NodeHistory>>,
+    backup_jobs: watch::Sender<Vec<pb::BackupJob>>,
 }
 
 impl RuntimeExecutor {
@@ -106,6 +106,7 @@ impl RuntimeExecutor {
             unstarted: UnstartedTasks::default(),
             signals: StopSignals::default(),
             history: None,
+            backup_jobs: watch::Sender::default(),
         }
     }
 
@@ -131,8 +132,14 @@ impl RuntimeExecutor {
     /// Returns the number of the newest session, and its connection to the leader while it lasts. The
     /// channel closes when the executor is dropped.
     #[must_use]
-    pub fn sessions(&self) -> tokio::sync::watch::Receiver<(u64, Option<Channel>)> {
+    pub fn sessions(&self) -> super::Sessions {
         self.supervisor.manager.sessions()
+    }
+
+    /// Returns the backup jobs of this node. The value counts as changed once the leader has sent it.
+    #[must_use]
+    pub fn backup_jobs(&self) -> watch::Receiver<Vec<pb::BackupJob>> {
+        self.backup_jobs.subscribe()
     }
 
     fn hostname(&self) -> String {
@@ -319,12 +326,19 @@ impl Executor for RuntimeExecutor {
         Ok(NodeDescription { data_path_key, ipv6_addresses, generic_resources, data, used_ranges, ..machine })
     }
 
-    fn watch_paths(&self, paths: Vec<String>) {
-        self.inventory.watch_paths(paths);
-    }
-
-    fn bind_data(&self, bound: &pb::BoundCopies) {
-        self.inventory.bind(bound);
+    fn take_data_orders(&self, page: &pb::Assignments) {
+        if let Some(watched) = &page.watched_paths {
+            self.inventory.watch_paths(watched.paths.clone());
+        }
+        if let Some(bound) = &page.bound_copies {
+            self.inventory.bind(bound);
+        }
+        if page.volume_orders.is_some() {
+            self.mover.orders.send_replace(page.volume_orders.clone());
+        }
+        if let Some(assigned) = &page.backup_jobs {
+            self.backup_jobs.send_replace(assigned.jobs.clone());
+        }
     }
 
     async fn data_changed(&self) {
@@ -452,20 +466,18 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn serve_session(&self, channel: Channel) {
-        let (api, orders) = one_off::divert_orders(self.supervisor.settings.api.clone());
         tokio::select! {
             never = self.networks.serve_attachments(channel.clone()) => match never {},
             never = Box::pin(self.networks.serve_routes(channel.clone())) => match never {},
             never = super::load::report(&self.runtime, &self.inventory, &self.networks, (self.own_address, self.history.as_deref()), channel.clone()) => match never {},
             never = Box::pin(super::needed_images::follow(self.runtime.images(), &self.receiver, &self.supervisor.manager, channel.clone())) => match never {},
-            never = Box::pin(self.exchange.serve(channel.clone())) => match never {},
+            never = Box::pin(self.exchange.sweep_regularly(channel.clone())) => match never {},
             never = self.mover.serve(channel.clone()) => match never {},
-            never = self.supervisor.manager.serve(channel, &api, self.runtime.images()) => match never {},
-            () = Box::pin(self.serve_one_offs(orders)) => {}
+            never = self.supervisor.manager.serve(channel) => match never {},
         }
     }
 
-    fn use_view(&self, view: tokio::sync::watch::Receiver<crate::AgentView>) {
+    fn use_view(&self, view: watch::Receiver<crate::AgentView>) {
         self.inventory.expect_reports();
         self.exchange.use_view(view.clone());
         self.mover.use_view(view);
@@ -519,36 +531,6 @@ impl Executor for RuntimeExecutor {
 
     async fn measure(&self, probe: &pb::UsageProbe) -> Option<pb::TaskUsage> {
         super::usage::measure(&self.runtime, probe).await
-    }
-
-    async fn logs(&self, task: TaskId, options: LogOptions) -> Result<LogStream, ExecError> {
-        if self.runtime.inspect(&container_id(&self.runtime, task)).is_ok_and(|info| info.spec.log == LogTarget::None) {
-            let source = "its service has the log driver none, so its output is not stored".into();
-            return Err(ExecError { action: "read the container's log", kind: FaultKind::Task, source });
-        }
-        let all = self.open_logs(task, query(options));
-        Ok(pre_start::joined_logs(all).map(|item| Ok(log_item(item))).boxed())
-    }
-}
-
-fn query(options: LogOptions) -> LogQuery {
-    LogQuery {
-        tail: options.tail.map(|tail| usize::try_from(tail).unwrap_or(usize::MAX)),
-        since_ms: options.since.0,
-        until_ms: 0,
-        follow: options.follow,
-        stdout: options.stdout,
-        stderr: options.stderr,
-    }
-}
-
-fn log_item(item: logs::LogItem) -> LogItem {
-    match item {
-        logs::LogItem::CaughtUp => LogItem::CaughtUp,
-        logs::LogItem::Line(logs::LogLine { at_ms, stream, bytes, partial, .. }) => {
-            let (at, stderr) = (Moment(at_ms), stream == Stream::Stderr);
-            LogItem::Line(LogLine { at, stderr, data: bytes, partial })
-        }
     }
 }
 

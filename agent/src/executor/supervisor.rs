@@ -26,7 +26,6 @@ use super::manager::{ManagerLink, ReceivedFile};
 use super::options::{NodeFacts, add_options, isolation};
 use super::task_dir::{TaskDir, TaskMetadata, overwrite};
 use super::template::expand;
-use super::tunnel::GuestApi;
 use crate::order::{Exited, FaultKind, Recovered, TaskOrder};
 use crate::sys::ExecError;
 
@@ -50,8 +49,6 @@ pub struct TaskSettings {
     pub dir: PathBuf,
     /// Address of this machine in the container network.
     pub gateway: Ipv4Addr,
-    /// The Docker API that serves users who connect to a task through a manager.
-    pub api: GuestApi,
     /// The overlay networks and ingress ports of this node.
     pub networks: NodeNetworks,
     /// The generic resources of this node.

@@ -355,7 +355,7 @@ impl Driver {
                 }
                 NodeEffect::Send(message) => self.link.send(self.link.with_time(message)),
                 NodeEffect::StoreContact(contact) => self.storage.store_contact(contact),
-                NodeEffect::SessionOpened => self.serve_logs(),
+                NodeEffect::SessionOpened => self.session_opened(),
                 NodeEffect::StoreEpoch(epoch) => self.storage.store_epoch(epoch),
                 NodeEffect::StoreManagers(managers) => self.storage.store_managers(&managers),
                 NodeEffect::Disconnect => self.link.disconnect(),
@@ -381,10 +381,10 @@ impl Driver {
         }
     }
 
-    fn serve_logs(&mut self) {
+    fn session_opened(&mut self) {
         self.trust_mismatch.clear();
         tracing::info!(manager = self.machine.session().manager(), "session opened");
-        self.link.serve_logs(self.config.identity.node, Arc::clone(&self.executor));
+        self.link.share(Arc::clone(&self.executor));
     }
 
     fn written(&mut self, now: Moment, written: Written) {

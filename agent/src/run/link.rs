@@ -1,7 +1,7 @@
 //! The stream between this agent and one manager.
 #![expect(
     clippy::disallowed_methods,
-    reason = "driver: starts the log listener, which ends with the link, and owns the stream's clock"
+    reason = "driver: starts the executor's calls, which end with the link, and owns the stream's clock"
 )]
 
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt};
 use skep_proto::model::moment::millis;
 use skep_proto::model::time::{ClockOffset, clock_offset};
-use skep_proto::model::{ClusterEpoch, Moment, NodeId};
+use skep_proto::model::{ClusterEpoch, Moment};
 use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as ToManager;
 use skep_proto::pb::dispatcher_client::DispatcherClient;
@@ -29,7 +29,6 @@ use tonic::{Status, Streaming};
 use super::clock::wall;
 use crate::client::{Connect, ConnectError};
 use crate::identity::Identity;
-use crate::logs;
 use crate::session::ManagerSession;
 use crate::sys::Executor;
 
@@ -72,7 +71,7 @@ struct LinkStream {
     beat: Option<Instant>,
     /// The lowest measured one-way latency to the manager.
     delay: Option<Duration>,
-    logs: Option<AbortOnDropHandle<()>>,
+    calls: Option<AbortOnDropHandle<()>>,
     /// The background job that measures task usage for the autoscaler's latest request.
     measurement: Option<AbortOnDropHandle<()>>,
 }
@@ -134,21 +133,17 @@ impl SessionLink {
         }
     }
 
-    /// Starts to serve log subscriptions on the connection of the session. Also gives this
-    /// connection to the executor.
-    pub(crate) fn serve_logs(&mut self, node: NodeId, executor: Arc<dyn Executor>) {
+    /// Gives the connection of the session to the executor.
+    pub(crate) fn share(&mut self, executor: Arc<dyn Executor>) {
         if let LinkState::Open(stream) = &mut self.state {
             let channel = stream.channel.clone();
-            let logs = logs::run::serve(channel.clone(), node, Arc::clone(&executor));
-            let listener = tokio::spawn(async move {
-                tokio::join!(logs, executor.serve_session(channel));
-            });
-            stream.logs = Some(AbortOnDropHandle::new(listener));
+            stream.calls =
+                Some(AbortOnDropHandle::new(tokio::spawn(async move { executor.serve_session(channel).await })));
         }
     }
 
     /// Handles the parts of a manager's message that do not involve the state machine: logging, the
-    /// clock check, watched paths, bound data and usage requests.
+    /// clock check, orders for data and usage requests.
     pub(crate) fn inspect(&mut self, message: &FromManager, manager: &str, executor: &Arc<dyn Executor>) {
         match message {
             FromManager::EndSession(pb::EndSession { reason, is_copy: true, .. }) => {
@@ -158,14 +153,7 @@ impl SessionLink {
                 tracing::info!(manager, reason, removed, leader, "the manager ended the session");
             }
             FromManager::Welcome(welcome) => self.compare_clocks(welcome, manager),
-            FromManager::Assignments(pb::Assignments { watched_paths, bound_copies, .. }) => {
-                if let Some(watched) = watched_paths {
-                    executor.watch_paths(watched.paths.clone());
-                }
-                if let Some(bound) = bound_copies {
-                    executor.bind_data(bound);
-                }
-            }
+            FromManager::Assignments(page) => executor.take_data_orders(page),
             FromManager::UsageRequest(request) => self.measure(request.clone(), Arc::clone(executor)),
             _ => {}
         }
@@ -359,7 +347,7 @@ async fn open(
         hello_sent,
         beat: None,
         delay: None,
-        logs: None,
+        calls: None,
         measurement: None,
     })
 }

@@ -6,13 +6,11 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::StreamExt;
 use parking_lot::Mutex;
 use skep_proto::model::{NodeDescription, Platform, Resources, TaskId};
-use tokio::sync::Notify;
 
 use crate::order::{Exited, FaultKind, Recovered, Started, TaskOrder};
-use crate::sys::{ExecError, Executor, LogItem, LogLine, LogOptions, LogStream};
+use crate::sys::{ExecError, Executor};
 
 /// Properties of the simulated machine.
 #[derive(Clone, Debug)]
@@ -53,7 +51,6 @@ struct SimTask {
     started: bool,
     exit: Option<Exited>,
     waker: Option<Waker>,
-    lines: Vec<LogLine>,
 }
 
 /// Counters of executed steps. Tests check these counters.
@@ -82,7 +79,6 @@ struct SimState {
 pub struct SimExecutor {
     config: SimConfig,
     inner: Arc<Mutex<SimState>>,
-    changed: Arc<Notify>,
 }
 
 impl SimExecutor {
@@ -101,16 +97,7 @@ impl SimExecutor {
         let waker = found.waker.take();
         drop(inner);
         waker.into_iter().for_each(Waker::wake);
-        self.changed.notify_waiters();
         true
-    }
-
-    /// Adds a line to the output of a task.
-    pub fn print(&self, task: TaskId, line: LogLine) {
-        if let Some(found) = self.inner.lock().tasks.get_mut(&task) {
-            found.lines.push(line);
-        }
-        self.changed.notify_waiters();
     }
 
     /// Returns the running tasks.
@@ -250,61 +237,6 @@ impl Executor for SimExecutor {
             (None, false) => Recovered::Created,
         };
         Ok(inner.tasks.iter().map(|(id, task)| (*id, state(*id, task))).collect())
-    }
-
-    async fn logs(&self, task: TaskId, options: LogOptions) -> Result<LogStream, ExecError> {
-        let lines = self.inner.lock().tasks.get(&task).map(|found| found.lines.len());
-        let lines = lines.ok_or_else(|| failed("read the log", "no such container".to_owned()))?;
-        let tail = options.tail.and_then(|tail| usize::try_from(tail).ok()).unwrap_or(usize::MAX);
-        let (inner, changed) = (Arc::clone(&self.inner), Arc::clone(&self.changed));
-        let reader = SimReader { task, options, next: lines.saturating_sub(tail), is_behind: true, inner, changed };
-        Ok(futures_util::stream::unfold(reader, SimReader::step).boxed())
-    }
-}
-
-/// Reads the lines of one task.
-struct SimReader {
-    task: TaskId,
-    options: LogOptions,
-    next: usize,
-    is_behind: bool,
-    inner: Arc<Mutex<SimState>>,
-    changed: Arc<Notify>,
-}
-
-impl SimReader {
-    async fn step(mut self) -> Option<(Result<LogItem, ExecError>, Self)> {
-        let changed = Arc::clone(&self.changed);
-        loop {
-            // Register for the notification before reading. Otherwise, the reader could miss a line
-            // that is written between the read and the registration.
-            let change = changed.notified();
-            if let Some(line) = self.next_line() {
-                return Some((Ok(LogItem::Line(line)), self));
-            }
-            if !self.options.follow || self.has_ended() {
-                return None;
-            }
-            if std::mem::take(&mut self.is_behind) {
-                return Some((Ok(LogItem::CaughtUp), self));
-            }
-            change.await;
-        }
-    }
-
-    fn next_line(&mut self) -> Option<LogLine> {
-        let inner = self.inner.lock();
-        let lines = inner.tasks.get(&self.task)?.lines.get(self.next..)?;
-        let wanted = |line: &LogLine| {
-            line.at >= self.options.since && if line.stderr { self.options.stderr } else { self.options.stdout }
-        };
-        let place = lines.iter().position(wanted)?;
-        self.next += place + 1;
-        lines.get(place).cloned()
-    }
-
-    fn has_ended(&self) -> bool {
-        self.inner.lock().tasks.get(&self.task).is_none_or(|found| found.exit.is_some())
     }
 }
 

@@ -17,7 +17,6 @@ use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as FromAgent;
 use skep_proto::pb::ca_server::{Ca, CaServer};
 use skep_proto::pb::dispatcher_server::{Dispatcher, DispatcherServer};
-use skep_proto::pb::log_broker_server::{LogBroker, LogBrokerServer};
 use skep_proto::pb::manager_message::Message as ToAgent;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -106,8 +105,6 @@ impl Session {
 #[derive(Clone)]
 struct Fake {
     sessions: mpsc::Sender<Session>,
-    subscription: Option<pb::LogSubscription>,
-    published: Arc<Mutex<Vec<pb::PublishRequest>>>,
     role: Arc<Mutex<NodeRole>>,
 }
 
@@ -148,33 +145,10 @@ impl Dispatcher for Fake {
     }
 }
 
-#[async_trait]
-impl LogBroker for Fake {
-    type ListenStream = std::pin::Pin<Box<dyn futures_util::Stream<Item = Result<pb::LogSubscription, Status>> + Send>>;
-
-    async fn listen(&self, _: Request<pb::ListenRequest>) -> Result<Response<Self::ListenStream>, Status> {
-        use futures_util::StreamExt;
-        let first = futures_util::stream::iter(self.subscription.clone().map(Ok));
-        Ok(Response::new(first.chain(futures_util::stream::pending()).boxed()))
-    }
-
-    async fn publish(
-        &self,
-        request: Request<Streaming<pb::PublishRequest>>,
-    ) -> Result<Response<pb::PublishReply>, Status> {
-        let mut stream = request.into_inner();
-        while let Some(message) = stream.message().await? {
-            self.published.lock().push(message);
-        }
-        Ok(Response::new(pb::PublishReply {}))
-    }
-}
-
 /// A manager on the loopback interface.
 pub(crate) struct Manager {
     pub(crate) address: String,
     sessions: mpsc::Receiver<Session>,
-    pub(crate) published: Arc<Mutex<Vec<pb::PublishRequest>>>,
     /// Role in the certificates that the manager signs.
     pub(crate) role: Arc<Mutex<NodeRole>>,
     server: tokio::task::JoinHandle<()>,
@@ -188,24 +162,17 @@ impl Drop for Manager {
 
 impl Manager {
     pub(crate) async fn start() -> Self {
-        Self::with_subscription(None).await
-    }
-
-    pub(crate) async fn with_subscription(subscription: Option<pb::LogSubscription>) -> Self {
         let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (sender, sessions) = mpsc::channel(8);
-        let published = Arc::new(Mutex::new(Vec::new()));
         let role = Arc::new(Mutex::new(NodeRole::Worker));
-        let (lines, signs) = (Arc::clone(&published), Arc::clone(&role));
-        let fake = Fake { sessions: sender, subscription, published: lines, role: signs };
+        let fake = Fake { sessions: sender, role: Arc::clone(&role) };
         let server = Server::builder()
             .add_service(DispatcherServer::new(fake.clone()))
-            .add_service(CaServer::new(fake.clone()))
-            .add_service(LogBrokerServer::new(fake))
+            .add_service(CaServer::new(fake))
             .serve_with_incoming(TcpListenerStream::new(listener));
         let server = tokio::spawn(async move { server.await.unwrap() });
-        Self { address, sessions, published, role, server }
+        Self { address, sessions, role, server }
     }
 
     /// Waits for the next session.

@@ -13,9 +13,8 @@ use fake::{HEARTBEAT_MS, Manager, Plain, Session, TIMEOUT, id, set};
 use skep_agent::identity::Identity;
 use skep_agent::order::Exited;
 use skep_agent::sim::{SimConfig, SimExecutor};
-use skep_agent::sys::LogLine;
 use skep_agent::{Agent, AgentConfig};
-use skep_proto::model::{ClusterEpoch, ClusterId, DesiredState, Moment, NodeId, NodeRole, TaskId, TaskState};
+use skep_proto::model::{ClusterEpoch, ClusterId, DesiredState, NodeId, NodeRole, TaskId, TaskState};
 use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as FromAgent;
 use skep_proto::pb::manager_message::Message as ToAgent;
@@ -369,37 +368,4 @@ async fn agent_does_not_start_with_a_damaged_task_list() {
     let executor: Arc<SimExecutor> = Arc::default();
     let result = Agent::start_with(config(dir.path(), &[&manager.address]), executor as _, Arc::new(Plain)).await;
     assert!(result.unwrap_err().to_string().contains("move the file away"));
-}
-
-#[tokio::test]
-async fn manager_receives_the_log_lines_of_a_task() {
-    let options = pb::LogOptions { follow: true, tail: -1, ..pb::LogOptions::default() };
-    let tasks = [id(1), id(77)].map(TaskId::to_bytes).to_vec();
-    let subscription = pb::LogSubscription { id: vec![7], tasks, options: Some(options), close: false };
-    let (dir, executor) = (tempfile::tempdir().unwrap(), Arc::<SimExecutor>::default());
-    let mut first = Manager::start().await;
-    let (agent, session) = running(dir.path(), &mut first, &executor, &ids(1..2)).await;
-    let line = |n: u64| LogLine { at: Moment(n), stderr: false, data: format!("line {n}").into(), partial: false };
-    executor.print(id(1), line(1));
-    let mut second = Manager::with_subscription(Some(subscription)).await;
-    session
-        .send(ToAgent::EndSession(pb::EndSession { leader: second.address.clone(), ..pb::EndSession::default() }))
-        .await;
-    let mut session = second.session().await;
-    session.welcome(&[]).await;
-    let published = Arc::clone(&second.published);
-    let lines = move || published.lock().iter().map(|m| m.lines.len()).sum::<usize>();
-    wait_for("the first line is there", || lines() == 1).await;
-    executor.print(id(1), line(2));
-    wait_for("the followed line is there", || lines() == 2).await;
-    let caught_up = second.published.lock().iter().position(|message| message.caught_up);
-    assert!(caught_up.is_some_and(|place| second.published.lock()[..place].iter().all(|m| m.lines.len() <= 1)));
-    executor.print(id(1), LogLine { partial: true, ..line(3) });
-    executor.exit(id(1), Exited::default());
-    wait_for("the last line has ended with the program", || lines() == 4).await;
-    let last = second.published.lock().iter().flat_map(|message| message.lines.clone()).last().unwrap();
-    assert_eq!((last.at, last.partial, last.data.len()), (3, false, 0));
-    let problem = second.published.lock().iter().find(|m| !m.error.is_empty()).cloned().unwrap();
-    assert!(problem.error.ends_with("no such container") && problem.subscription == [7], "{}", problem.error);
-    agent.shutdown(false).await.unwrap();
 }

@@ -6,7 +6,6 @@ use std::sync::LazyLock;
 use clap::Args;
 use regex::bytes::{Regex, RegexBuilder};
 use skep_proto::model::history::{CONTEXT_MAX, MS_NS, TAIL_MAX};
-use skep_proto::model::{NodeId, TaskId};
 use skep_proto::pb;
 
 use super::{client, print_warnings, time_of};
@@ -117,7 +116,7 @@ impl SearchFlags {
         };
         while let Some(page) = pages.message().await? {
             print_warnings(&page)?;
-            prefixes.extend(page.sources.into_iter().map(|source| (style.prefix)(&log_source(source))));
+            prefixes.extend(page.sources.into_iter().map(|source| (style.prefix)(&source.into())));
             held.extend(page.lines);
             match tail {
                 None => write_lines(held.drain(..).map(|line| shown(&prefixes, &line)))?,
@@ -152,16 +151,6 @@ fn keep_last(lines: &mut Vec<pb::PastLine>, mut count: usize, before: u32) {
         is_kept
     });
     lines.reverse();
-}
-
-fn log_source(source: pb::LineSource) -> pb::LogSource {
-    pb::LogSource {
-        task: source.task.parse().map(TaskId::to_bytes).unwrap_or_default(),
-        service_name: source.service,
-        slot: source.slot,
-        node: source.node_id.parse().map(NodeId::to_bytes).unwrap_or_default(),
-        node_name: source.node,
-    }
 }
 
 /// Writes lines with one system call for each run on the same stream.

@@ -9,7 +9,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use semver::Version;
 use skep_common::terminal::quote;
-use skep_proto::pb;
+use skep_proto::pb::{self, VolumeMovePhase as Phase};
 
 use super::files::{ProgramFlags, ProgramKind, Programs};
 use super::login::{Login, on_machine, parse_machine, with_result};
@@ -95,8 +95,30 @@ impl SwarmUpgrade<'_> {
         let (checked, errors) = split_results(results);
         all(errors)?;
         let mut due: Vec<NodeMachine> = checked.into_iter().flatten().collect();
+        if !due.is_empty() && self.require_settled_data().await.is_err() {
+            print("Waiting for the moves and restores of volumes.\n")?;
+            until(self.flags.timeout, || self.require_settled_data()).await?;
+        }
         due.sort_by_key(|target| nodes.iter().position(|node| target.id.as_ref() == Some(&node.id)));
         Ok(due)
+    }
+
+    /// Fails during a move or a restore, which stands still between nodes of two versions.
+    async fn require_settled_data(&self) -> anyhow::Result<()> {
+        let moves = self.swarm.daemon.volumes().list_volume_moves(pb::ListVolumeMovesRequest {}).await?;
+        for it in moves.into_inner().moves.into_iter().filter_map(|entry| entry.state) {
+            let has_ended = it.phase() == Phase::Failed || (it.phase() == Phase::Committed && it.is_target_done);
+            ensure!(has_ended, "upgrade: {} is being moved; try again when it has arrived", it.volumes.join(", "));
+        }
+        // A leader of 0.4 lists no restores, but the tasks that one has stopped say so.
+        let request = pb::ListTasksRequest { only_live: true, ..Default::default() };
+        for entry in collect(self.swarm.daemon.control().list_tasks(request).await?.into_inner()).await? {
+            let reason = entry.task.and_then(|task| task.status).unwrap_or_default().error;
+            let waits =
+                ["restore", "recovery"].iter().any(|event| reason.starts_with(&format!("waits for the {event} of")));
+            ensure!(!waits, "upgrade: {} {reason}; try again when it runs", entry.service_name);
+        }
+        Ok(())
     }
 
     /// Names each node that cannot work beside this version, and each manager that holds the feature level too low.

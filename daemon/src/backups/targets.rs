@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use parking_lot::Mutex;
+use skep_agent::executor::Sessions;
 use skep_backup::{
     FolderStorage, RepoError, RepoErrorKind, Repository, RepositoryKey, S3Bucket, S3Credentials, S3Location, S3Request,
     S3Storage, Storage, probe, retrying,
@@ -15,14 +16,9 @@ use skep_image::registry::PooledWebClient;
 use skep_manager::store::run::TargetAccess;
 use skep_proto::model::recovery_key::spellings;
 use skep_proto::pb::{self, TargetMethod};
-use tokio::sync::watch;
-use tonic::transport::Channel;
 
 use super::target_rules::{check_writer_text, key_to_keep, listed};
 use super::{Holder, RepoResult};
-
-/// The number of the agent's newest session, and its connection to the leader while it lasts.
-pub(crate) type Sessions = watch::Receiver<(u64, Option<Channel>)>;
 
 /// The ways from this node to the targets.
 #[derive(Clone, Debug)]

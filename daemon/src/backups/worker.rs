@@ -10,19 +10,17 @@ use std::time::Duration;
 use skep_backup::{Meter, RepoError, retrying};
 use skep_engine::container::Containers;
 use skep_engine::volume::Volumes;
-use skep_proto::pb::backup_agent_client::BackupAgentClient;
 use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::Status;
-use tonic::transport::Channel;
 
 use super::snapshot::PATH_CACHE;
 use super::targets::check_writer;
 use super::{RepoResult, Targets, blocking, local, refused};
 
-/// Interval of reports, and of attempts to get the jobs.
+/// Interval of reports.
 pub(super) const TICK: Duration = Duration::from_secs(1);
 
 /// A job fails if it reads and sends nothing for this long. A database may need minutes for a checkpoint.
@@ -84,28 +82,11 @@ fn is_unused_cache(volumes: &Volumes, entry: &fs::DirEntry) -> bool {
 }
 
 impl BackupWorker {
-    /// Follows the leader of each session, until the caller drops the future.
-    pub(crate) async fn run(self) {
-        let mut sessions = self.targets.sessions.clone();
+    /// Follows the jobs in the assignments, until the caller drops the future.
+    pub(crate) async fn run(self, mut assigned: watch::Receiver<Vec<pb::BackupJob>>) {
         let mut running = RunningJobs::new();
-        while sessions.has_changed().is_ok() {
-            let channel = sessions.borrow_and_update().1.clone();
-            let Some(channel) = channel else {
-                let _ = sessions.changed().await;
-                continue;
-            };
-            tokio::select! {
-                _ = self.follow(channel, &mut running) => {}
-                _ = sessions.changed() => continue,
-            }
-            let _ = timeout(TICK, sessions.changed()).await;
-        }
-    }
-
-    async fn follow(&self, channel: Channel, running: &mut RunningJobs) -> Result<(), Status> {
-        let mut stream =
-            BackupAgentClient::new(channel).watch_backup_jobs(pb::WatchBackupJobsRequest {}).await?.into_inner();
-        while let Some(pb::BackupJobs { jobs }) = stream.message().await? {
+        while assigned.changed().await.is_ok() {
+            let jobs = assigned.borrow_and_update().clone();
             running.retain(|(id, phase), _| jobs.iter().any(|job| job.id == *id && job.phase() == *phase));
             let open = jobs.iter().map(|job| job.id.clone()).collect();
             if let Err(error) = self.sweep(open).await {
@@ -116,7 +97,6 @@ impl BackupWorker {
                 entry.or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(self.clone().work(step, job))));
             }
         }
-        Ok(())
     }
 
     /// Removes the copies of restores that have ended, and the caches of volumes that are gone.

@@ -4,7 +4,7 @@
 //!
 //! [`local`] implements the generated trait and delegates to [`swarm`], [`container`], [`image`],
 //! [`network`] and [`registry`]. [`status`] is the only place that chooses gRPC codes for errors.
-//! [`connection`] serves the socket, and [`router`] chooses the service of each call.
+//! [`connection`] serves the socket, and [`router`] chooses the service of each call. [`node`] answers the leader.
 
 pub(crate) mod authority;
 pub(crate) mod connection;
@@ -13,6 +13,7 @@ pub(crate) mod edge_report;
 pub(crate) mod image;
 pub(crate) mod local;
 pub(crate) mod network;
+pub(crate) mod node;
 pub(crate) mod port_test;
 pub(crate) mod public;
 pub(crate) mod registry;

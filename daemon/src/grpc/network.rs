@@ -2,13 +2,10 @@
 
 use std::time::UNIX_EPOCH;
 
-use prost::Message;
 use skep_agent::network::NodeNetworks;
 use skep_network::mesh::{Mesh, MeshPart, MeshRepair, PeerPath};
 use skep_proto::model::moment::millis;
 use skep_proto::pb;
-use tokio::io::AsyncWriteExt;
-use tokio::net::UnixStream;
 use tonic::Status;
 
 use super::edge_report;
@@ -37,16 +34,14 @@ pub(crate) async fn examine(mesh: Mesh, networks: &NodeNetworks) -> Result<pb::N
     })
 }
 
-/// Sends this machine's network report to a manager through a tunnel. If the network check fails,
+/// Returns this machine's network report for the leader. If the network check fails,
 /// the report contains the error.
-pub(crate) async fn send_report(mut tunnel: UnixStream, mesh: Mesh, networks: &NodeNetworks) {
-    let report = examine(mesh, networks).await.unwrap_or_else(|status| {
+pub(crate) async fn report(mesh: Mesh, networks: &NodeNetworks) -> pb::NetworkReport {
+    examine(mesh, networks).await.unwrap_or_else(|status| {
         let (name, problem) = ("test packets".to_owned(), status.message().to_owned());
         let parts = vec![pb::NetworkPart { name, problem, ..pb::NetworkPart::default() }];
         pb::NetworkReport { is_complete: true, parts, ..pb::NetworkReport::default() }
-    });
-    // Ignore errors. The write fails only if the tunnel is broken, and the manager reports that.
-    let _ = tunnel.write_all(&report.encode_to_vec()).await;
+    })
 }
 
 fn part(MeshPart { name, network_id, wanted, found, problem }: MeshPart) -> pb::NetworkPart {

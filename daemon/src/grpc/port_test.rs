@@ -7,29 +7,20 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use prost::Message;
 use skep_agent::executor::peer;
 use skep_proto::pb;
-use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpListener, TcpStream, UnixStream};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
 /// The time for all connections. It covers the different starts of the nodes.
-const TEST_TIME_MAX: Duration = Duration::from_secs(10);
+pub(super) const TEST_TIME_MAX: Duration = Duration::from_secs(10);
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The node tries this many addresses, and reports further ones as blocked.
 const ADDRESSES_MAX: usize = 64;
 
-/// Runs the test, and sends its result to a manager through a tunnel.
-pub(crate) async fn send_result(mut tunnel: UnixStream, test: &pb::PortTest) {
-    let reply = run(test, TEST_TIME_MAX).await;
-    // The write fails only if the tunnel is broken, and the manager reports that.
-    let _ = tunnel.write_all(&reply.encode_to_vec()).await;
-}
-
-async fn run(test: &pb::PortTest, limit: Duration) -> pb::PortTestReply {
+pub(super) async fn run(test: &pb::PortTest, limit: Duration) -> pb::PortTestReply {
     let addresses: Vec<Option<SocketAddr>> = test.addresses.iter().map(|text| text.parse().ok()).collect();
     let family = addresses.iter().flatten().next().map(SocketAddr::ip);
     let attempts = addresses.iter().take(ADDRESSES_MAX).map(|address| timeout(limit, connect(*address)));

@@ -1,4 +1,4 @@
-//! The options of the history, its periodic work, and its end of a tunnel.
+//! The options of the history, its periodic work, and its answers to the leader.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -6,15 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::FutureExt;
 use skep_agent::network::NodeNetworks;
 use skep_history::{HistorySettings, NodeHistory};
 use skep_proto::pb::{self, HistoryTopic};
 use skep_proto::sys::essential;
-use tokio::net::UnixStream;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::{Status, Streaming};
 
 use crate::grpc::router::Router;
 
@@ -138,20 +140,29 @@ impl HistoryFeed {
         drop(timeout(FLUSH_TIME_MAX, closing).await);
     }
 
-    /// Answers a question of the leader. If this fails, the tunnel ends early, and the leader reports that.
-    pub(crate) async fn answer(self: Arc<Self>, tunnel: UnixStream, question: pb::HistoryQuestion) {
-        if !matches!(question.topic(), HistoryTopic::Lines | HistoryTopic::Diary) {
+    /// Answers a question of the leader. If this fails, the answer ends early, and the leader reports that.
+    pub(crate) async fn answer(
+        self: &Arc<Self>,
+        mut request: Streaming<pb::HistoryQuestion>,
+    ) -> Result<ReceiverStream<pb::HistoryAnswer>, Status> {
+        let question = request.message().await?.unwrap_or_default();
+        if !matches!(question.topic(), HistoryTopic::Lines | HistoryTopic::OwnLogs | HistoryTopic::Diary) {
             // The task continues after the limit, because the edge has already forgotten its records.
-            let feed = Arc::clone(&self);
+            let feed = Arc::clone(self);
             drop(timeout(FLUSH_TIME_MAX, tokio::spawn(async move { feed.drain_edge().await })).await);
         }
-        let Ok(mut tunnel) = tunnel.into_std() else { return };
-        // A pooled thread could not get its priority back.
+        let (store, (out, answers)) = (Arc::clone(&self.store), mpsc::channel(1));
         let scan = move || {
+            let mut send = |answer| out.blocking_send(answer).map_err(std::io::Error::other);
+            if question.topic() == HistoryTopic::OwnLogs {
+                return store.read_own_logs(&question, || request.message().now_or_never().is_none(), &mut send);
+            }
+            // A pooled thread could not get its priority back.
             let _ = rustix::process::nice(SCAN_NICENESS);
-            drop(tunnel.set_nonblocking(false).and_then(|()| self.store.answer(&question, &mut tunnel)));
+            store.answer(&question, &mut send)
         };
-        drop(std::thread::Builder::new().name("history".into()).spawn(scan));
+        std::thread::Builder::new().name("history".into()).spawn(scan)?;
+        Ok(ReceiverStream::new(answers))
     }
 }
 

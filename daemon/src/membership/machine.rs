@@ -33,7 +33,7 @@ use crate::data_dir::SwarmFile;
 use crate::task_sockets::TaskSockets;
 
 /// Settings of the daemon that are needed to run the node in a swarm.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct MembershipConfig {
     /// The data directory.
     pub data_dir: PathBuf,
@@ -62,6 +62,8 @@ pub(crate) struct MembershipConfig {
     pub keeper: Keeper,
     /// Keeps the past of the tasks.
     pub history: Arc<crate::history::HistoryFeed>,
+    /// Docker's API, once it exists.
+    pub docker: tokio::sync::watch::Receiver<Option<skep_docker::DockerApi>>,
     /// Serves the API sockets of tasks.
     pub task_sockets: Arc<TaskSockets>,
 }
@@ -146,11 +148,11 @@ impl Machine {
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };
         let executor = self.executor().with_own_address(own_address::remember(&self.config.data_dir, &swarm));
-        let sessions = executor.sessions();
+        let (sessions, jobs, executor) = (executor.sessions(), executor.backup_jobs(), Arc::new(executor));
         self.config.history.enter_swarm(identity.cluster).await;
         let started = match copy_notice {
-            Some(notice) => Agent::start_as_copy(config, Arc::new(executor), notice).await,
-            None => Agent::start(config, Arc::new(executor)).await,
+            Some(notice) => Agent::start_as_copy(config, executor.clone(), notice).await,
+            None => Agent::start(config, executor.clone()).await,
         };
         let agent = match started {
             Ok(agent) => agent,
@@ -166,6 +168,7 @@ impl Machine {
         let holder = Holder::new(&self.config.data_dir, agent.view(), sessions.clone());
         let targets = Targets::new(sessions, Arc::clone(&holder));
         let backups = BackupWorker { targets: targets.clone(), containers: self.config.containers.clone() };
+        let calls = crate::grpc::node::serve(self.config.clone(), executor, Arc::clone(&holder));
         Ok(Box::new(Active {
             swarm,
             identity,
@@ -177,8 +180,8 @@ impl Machine {
             autolock_task: None,
             keeper_task,
             targets,
-            backup_task: AbortOnDropHandle::new(tokio::spawn(async move {
-                tokio::join!(backups.run(), holder.run());
+            leader_task: AbortOnDropHandle::new(tokio::spawn(async move {
+                tokio::join!(backups.run(jobs), holder.hand_over_regularly(), calls);
             })),
         }))
     }

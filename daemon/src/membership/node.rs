@@ -105,7 +105,7 @@ impl Membership {
         if let MembershipState::Active(active) = std::mem::replace(&mut *state, MembershipState::Inactive) {
             // The keeper must take over now, because the agent says goodbye long before it may end.
             drop(active.keeper_task);
-            drop(active.backup_task);
+            drop(active.leader_task);
             if let Err(error) = active.agent.shutdown(false).await {
                 tracing::error!(error = %skep_proto::chain::chain(&error), "the agent did not stop cleanly");
             }

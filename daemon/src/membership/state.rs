@@ -82,8 +82,8 @@ pub(super) struct Active {
     pub keeper_task: AbortOnDropHandle<()>,
     /// The ways to the backup targets.
     pub targets: Targets,
-    /// Does the backup jobs of this node.
-    pub backup_task: AbortOnDropHandle<()>,
+    /// Does the backup jobs of this node, and answers the calls of the leader.
+    pub leader_task: AbortOnDropHandle<()>,
 }
 
 /// A manager that waits for the unlock key.

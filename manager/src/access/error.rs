@@ -4,6 +4,7 @@ use skep_proto::model::object::ObjectError;
 use skep_proto::model::{ParseIdError, TaskId};
 
 use crate::caller::CallerError;
+use crate::net::NodeFailure;
 use crate::store::FileError;
 
 /// The reason why a call was refused or a tunnel has ended.
@@ -38,8 +39,8 @@ pub enum AccessError {
         /// Name of the service.
         service: String,
     },
-    /// The first message of a tunnel is missing, or refers to an unknown tunnel.
-    #[error("open the tunnel: the first message must name a task, or a tunnel that waits for this node")]
+    /// The first message of a tunnel is missing.
+    #[error("open the tunnel: the first message must name a task")]
     NoStart,
     /// No network has the requested name or id.
     #[error("find the network: there is none with this name or id")]
@@ -77,16 +78,12 @@ pub enum AccessError {
     /// One end of a tunnel disconnected before all data was sent, or this manager is stopping.
     #[error("keep the tunnel open: it broke before all data had arrived")]
     Broken,
-    /// A node has accepted the request for its network report, but has not sent a valid one.
-    #[error("get the report of node {node}: it is incomplete or too large; run `skep network doctor` on that node")]
-    NoReport {
+    /// A call to a node has failed.
+    #[error("reach node {node}: it {failure}")]
+    Node {
         /// Hostname of the node.
         node: String,
-    },
-    /// The node has not accepted the tunnel.
-    #[error("reach node {node}: it does not answer; see `skep node ls`")]
-    Silent {
-        /// Hostname of the node.
-        node: String,
+        /// The cause.
+        failure: NodeFailure,
     },
 }

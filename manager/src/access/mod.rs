@@ -1,11 +1,9 @@
 //! Gives nodes the confidential data of their tasks, and connects users with these tasks.
 //!
 //! - **Owns** the open tunnels. A tunnel carries one connection between a user and the Docker API
-//!   on a task's node. The managers only relay its bytes. A tunnel can also carry a node's report
-//!   for `network doctor`.
+//!   on a task's node. The managers only relay its bytes.
 //! - **Input and output.** A node asks for a task's secrets, configs or registry login when it
-//!   needs them. Each node keeps one stream open to receive tunnel offers. When a user opens a
-//!   tunnel, the node gets an offer, and accepts it by opening a new stream.
+//!   needs them. The leader tells it of new versions. A tunnel is a call of the leader to the node.
 //! - **Attachable networks.** When a user connects a container to an attachable network, the node
 //!   asks for the container's addresses ([`attachment`]). The store keeps these addresses.
 //! - **Images.** If a node cannot reach a registry, it opens a tunnel to another node that may have

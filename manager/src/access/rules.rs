@@ -1,10 +1,14 @@
 //! Decides which data a node may get, and resolves the task names that users give.
 
+use std::collections::BTreeSet;
+
 use std::sync::Arc;
 
 use skep_proto::model::danger::DangerousOption;
 use skep_proto::model::template::TaskValues;
-use skep_proto::model::{Node, NodeId, ObjectKind, OnChange, Revision, Service, Slot, Task, TaskId, TaskState};
+use skep_proto::model::{
+    ContainerSpec, Node, NodeId, ObjectKind, OnChange, Revision, Service, Slot, Task, TaskId, TaskState,
+};
 use skep_proto::pb;
 
 use super::AccessError;
@@ -101,6 +105,14 @@ pub fn file_changes(changed: &ChangedObjects) -> Option<pb::FileChanges> {
         return Some(pb::FileChanges::default());
     }
     (!objects.is_empty()).then_some(pb::FileChanges { objects })
+}
+
+/// Returns the nodes of the tasks that get new versions of their secrets and configs.
+pub(super) fn file_followers(state: &State) -> BTreeSet<NodeId> {
+    let follows = |spec: &ContainerSpec| spec.files().any(|(_, file)| matches!(file.on_change, OnChange::Signal(_)));
+    let services =
+        state.services().filter(|it| it.revisions.values().any(|revision| follows(&revision.task.container)));
+    services.flat_map(|service| state.tasks_of(service.id)).filter_map(|task| task.node).collect()
 }
 
 /// Returns whether the cluster forbids users to run privileged programs in tasks. This is the case

@@ -1,47 +1,34 @@
 //! The RPCs for the data of tasks, and the two ends of a tunnel.
 
 mod copies;
-mod history;
 mod one_offs;
 
-use std::collections::BTreeMap;
-use std::fmt;
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use futures_util::{Stream, StreamExt};
 use parking_lot::Mutex;
-use prost::Message;
 use skep_proto::model::text::{NAME_BYTES_MAX, shorten};
 use skep_proto::model::{NodeId, ObjectId, TaskId};
 use skep_proto::pb;
 use skep_proto::pb::secret_import_server::SecretImport;
 use skep_proto::pb::task_access_server::TaskAccess;
 use skep_proto::pb::tunnels_server::Tunnels;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::time::{sleep, timeout};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::AccessError;
 use super::images::CopyLimits;
-use super::rules::{denies_privileges, file_changes, target};
+use super::rules::{denies_privileges, file_changes, file_followers, target};
 use crate::caller::{ApiUser, Caller, ForwardedBy};
-use crate::limits::{
-    ATTACHMENT_PRICE, NETWORK_REPORT_BYTES_MAX, NETWORK_REPORT_TIME_MAX, TUNNEL_ACCEPT_TIME_MAX, TUNNELS_MAX,
-};
+use crate::limits::{ATTACHMENT_PRICE, NETWORK_REPORT_TIME_MAX, TUNNEL_ACCEPT_TIME_MAX, TUNNELS_MAX};
+use crate::net::{NodeFailure, NodeLinks};
 use crate::rate_limit::RateLimit;
 use crate::store::{Change, Store, Topics, Transaction};
 use crate::sys;
-
-/// Delay before a tunnel is offered again, if the node is not listening for offers.
-const OFFER_DELAY: Duration = Duration::from_millis(100);
-
-/// How often a node's tunnel offer stream checks whether the node was removed.
-const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 type Replies<T> = BoxStream<'static, Result<T, Status>>;
 type Parts = Streaming<pb::TunnelPart>;
@@ -50,78 +37,21 @@ type Parts = Streaming<pb::TunnelPart>;
 #[derive(Clone, Debug)]
 pub struct AccessService {
     store: Store,
+    links: NodeLinks,
     /// The node id of this manager.
     own: NodeId,
     stop: CancellationToken,
     permits: Arc<Semaphore>,
-    tunnels: Arc<Mutex<TunnelTable>>,
     attachments: Arc<Mutex<RateLimit<NodeId>>>,
     copies: Arc<Mutex<CopyLimits>>,
-}
-
-#[derive(Debug, Default)]
-struct TunnelTable {
-    listeners: BTreeMap<NodeId, mpsc::Sender<pb::TunnelOffer>>,
-    offered: BTreeMap<(NodeId, Vec<u8>), OfferedTunnel>,
-}
-
-/// A tunnel that was offered to a node and is waiting for the node to accept it.
-struct OfferedTunnel {
-    from_user: Replies<pb::TunnelPart>,
-    /// Passes the node's stream to the waiting user call, once the node accepts the tunnel.
-    accepted: oneshot::Sender<Parts>,
-}
-
-impl fmt::Debug for OfferedTunnel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OfferedTunnel").finish_non_exhaustive()
-    }
-}
-
-/// A node's subscription to tunnel offers. Dropping it removes the node from the table.
-struct OfferListener {
-    table: Arc<Mutex<TunnelTable>>,
-    node: NodeId,
-    offers: mpsc::Receiver<pb::TunnelOffer>,
-}
-
-impl OfferListener {
-    /// Registers the node as a listener. This ends the node's previous offer stream, if any.
-    fn new(table: &Arc<Mutex<TunnelTable>>, node: NodeId) -> Self {
-        let (sender, offers) = mpsc::channel(TUNNELS_MAX);
-        table.lock().listeners.insert(node, sender);
-        Self { table: Arc::clone(table), node, offers }
-    }
-
-    /// Waits for the next offer. Returns `None` if the node has a newer stream or was removed.
-    async fn next_offer(&mut self, is_member: impl Fn() -> bool) -> Option<pb::TunnelOffer> {
-        while is_member() {
-            if let Ok(offer) = timeout(MEMBER_CHECK_INTERVAL, self.offers.recv()).await {
-                return offer;
-            }
-        }
-        None
-    }
-}
-
-impl Drop for OfferListener {
-    fn drop(&mut self) {
-        self.offers.close();
-        let mut table = self.table.lock();
-        // Remove the sender only if it is closed. An open sender belongs to a newer offer stream
-        // from the same node.
-        if table.listeners.get(&self.node).is_some_and(mpsc::Sender::is_closed) {
-            table.listeners.remove(&self.node);
-        }
-    }
 }
 
 impl AccessService {
     /// Creates the services. Their streams end when `stop` is cancelled.
     #[must_use]
-    pub fn new(store: Store, own: NodeId, stop: CancellationToken) -> Self {
+    pub fn new(store: Store, links: NodeLinks, own: NodeId, stop: CancellationToken) -> Self {
         let permits = Arc::new(Semaphore::new(TUNNELS_MAX));
-        Self { store, own, stop, permits, tunnels: Arc::default(), attachments: Arc::default(), copies: Arc::default() }
+        Self { store, links, own, stop, permits, attachments: Arc::default(), copies: Arc::default() }
     }
 
     fn calling_node<T>(&self, request: &Request<T>) -> Result<NodeId, AccessError> {
@@ -132,13 +62,6 @@ impl AccessService {
         Ok(Caller::of(request.extensions()).require_manager(&self.store.read())?)
     }
 
-    fn until_stopped<T>(&self, replies: impl Stream<Item = T> + Send + 'static) -> Response<Replies<T>>
-    where
-        T: Send + 'static,
-    {
-        Response::new(replies.map(Ok).take_until(self.stop.clone().cancelled_owned()).boxed())
-    }
-
     fn take_permit(&self) -> Result<OwnedSemaphorePermit, AccessError> {
         Arc::clone(&self.permits).try_acquire_owned().map_err(|_| AccessError::Full { max: TUNNELS_MAX })
     }
@@ -147,9 +70,9 @@ impl AccessService {
         self.store.read().node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
     }
 
-    /// Checks and logs a tunnel request. Returns the node that runs the target task, and the offer
-    /// to send to that node.
-    fn admit(&self, start: &pb::TunnelStart, manager: NodeId) -> Result<(NodeId, pb::TunnelOffer), AccessError> {
+    /// Checks and logs a tunnel request. Returns the node that runs the target task, and what that
+    /// node must know of the user.
+    fn admit(&self, start: &pb::TunnelStart, manager: NodeId) -> Result<(NodeId, pb::TunnelGuest), AccessError> {
         let task = TaskId::from_bytes(&start.task)?;
         let found = {
             let state = self.store.read();
@@ -165,58 +88,41 @@ impl AccessService {
         let purpose = shorten(&start.purpose, NAME_BYTES_MAX);
         tracing::info!(?user, ?purpose, manager.id = %manager, service, task.id = %task, node.id = %node, "a user connects to a task");
         let denies_privileges = denies_privileges(&self.store.read());
-        Ok((node, pb::TunnelOffer { task: task.to_bytes(), user, denies_privileges, ..new_offer() }))
+        Ok((node, pb::TunnelGuest { task: task.to_bytes(), user, denies_privileges, peer: String::new() }))
     }
 
-    /// Offers a tunnel to a node, and returns the stream of the node.
-    async fn connect(
-        &self,
-        node: NodeId,
-        offer: pb::TunnelOffer,
-        from_user: Replies<pb::TunnelPart>,
-    ) -> Result<Parts, AccessError> {
-        let (accepted, from_node) = oneshot::channel();
-        let key = (node, offer.id.clone());
-        {
-            let offered = &mut self.tunnels.lock().offered;
-            // Remove the entries of users who disconnected while their tunnel was waiting for its
-            // node.
-            offered.retain(|_, tunnel| !tunnel.accepted.is_closed());
-            offered.insert(key.clone(), OfferedTunnel { from_user, accepted });
-        }
-        let is_sent = || self.tunnels.lock().listeners.get(&node).is_some_and(|to| to.try_send(offer.clone()).is_ok());
-        let offering = async {
-            while !is_sent() {
-                sleep(OFFER_DELAY).await;
+    fn unreached(&self, node: NodeId, failure: NodeFailure) -> AccessError {
+        AccessError::Node { node: self.hostname(node), failure }
+    }
+
+    /// Tells the nodes whose tasks follow their secrets and configs of each change, until the manager stops.
+    pub(crate) async fn announce_files(self) {
+        let mut subscription = self.store.subscribe_to(Topics { objects: true, ..Topics::NONE });
+        let mut calls = FuturesUnordered::new();
+        loop {
+            let changed = tokio::select! {
+                () = self.stop.cancelled() => return,
+                Some(_) = calls.next() => continue,
+                changed = subscription.changed() => changed,
+            };
+            let Some(notice) = file_changes(&changed) else { continue };
+            let linked = self.links.linked();
+            for node in file_followers(&self.store.read()).into_iter().filter(|node| linked.contains_key(node)) {
+                let notice = notice.clone();
+                // The call fails only with its link, and the node then asks for all files again.
+                calls.push(self.links.ask(
+                    node,
+                    Duration::MAX,
+                    |mut it| async move { it.note_file_changes(notice).await },
+                ));
             }
-            from_node.await.ok()
-        };
-        let from_node = timeout(TUNNEL_ACCEPT_TIME_MAX, offering).await.ok().flatten();
-        self.tunnels.lock().offered.remove(&key);
-        from_node.ok_or_else(|| AccessError::Silent { node: self.hostname(node) })
-    }
-
-    /// Offers a tunnel through which a node sends one message, and returns this message.
-    async fn ask_for_report<Report: Message + Default>(
-        &self,
-        node: &[u8],
-        offer: pb::TunnelOffer,
-    ) -> Result<Report, AccessError> {
-        let node = NodeId::from_bytes(node).map_err(AccessError::Id)?;
-        let _permit = self.take_permit()?;
-        // The tunnel closes when the sender is dropped.
-        let (_sender, rest) = mpsc::channel(1);
-        let end = pb::TunnelPart { end: true, ..pb::TunnelPart::default() };
-        let to_node = stream::once(ready(Ok(end))).chain(ReceiverStream::new(rest)).boxed();
-        let from_node = self.connect(node, offer, to_node).await?;
-        let report = timeout(NETWORK_REPORT_TIME_MAX, read_report(relayed(from_node, &self.stop))).await.ok().flatten();
-        report.ok_or_else(|| AccessError::NoReport { node: self.hostname(node) })
+        }
     }
 }
 
-/// Returns an empty offer with a new random id.
-fn new_offer() -> pb::TunnelOffer {
-    pb::TunnelOffer { id: sys::random_bits().to_be_bytes().to_vec(), ..pb::TunnelOffer::default() }
+/// Returns the parts for the node's end of a tunnel. The node notices if they end early.
+fn to_node(first: pb::TunnelPart, rest: Parts) -> impl Stream<Item = pb::TunnelPart> + Send {
+    stream::once(ready(first)).chain(tokio_stream::StreamExt::map_while(rest, Result::ok))
 }
 
 /// Relays the data from one end of a tunnel. If the input ends before the data is complete, the
@@ -240,33 +146,10 @@ where
     relaying.boxed()
 }
 
-/// Reads the report that a node sends through a tunnel. Returns `None` if the report is incomplete,
-/// malformed or too large.
-async fn read_report<Report: Message + Default>(parts: Replies<pb::TunnelPart>) -> Option<Report> {
-    Report::decode(&read_to_end(parts).await?[..]).ok()
-}
-
-async fn read_to_end(mut parts: Replies<pb::TunnelPart>) -> Option<Vec<u8>> {
-    let mut bytes = Vec::new();
-    loop {
-        let part = parts.next().await?.ok()?;
-        bytes.extend(part.data);
-        if bytes.len() > NETWORK_REPORT_BYTES_MAX {
-            return None;
-        }
-        if part.end {
-            return Some(bytes);
-        }
-    }
-}
-
 #[tonic::async_trait]
 impl TaskAccess for AccessService {
     type GetTaskFilesStream = Replies<pb::TaskFile>;
-    type WatchFilesStream = Replies<pb::FileChanges>;
-    type ListenForTunnelsStream = Replies<pb::TunnelOffer>;
     type CopyImageStream = Replies<pb::TunnelPart>;
-    type AcceptTunnelStream = Replies<pb::TunnelPart>;
 
     async fn get_task_files(
         &self,
@@ -276,16 +159,6 @@ impl TaskAccess for AccessService {
         let task = TaskId::from_bytes(&request.task).map_err(AccessError::Id)?;
         let files = self.own_task(node, task)?.files(&self.store.read(), request.only_followed)?;
         Ok(Response::new(stream::iter(files).map(|file| file.map_err(Status::from)).boxed()))
-    }
-
-    async fn watch_files(&self, request: Request<pb::Empty>) -> Result<Response<Self::WatchFilesStream>, Status> {
-        self.calling_node(&request)?;
-        let subscription = self.store.subscribe_to(Topics { objects: true, ..Topics::NONE });
-        let changes = stream::unfold(subscription, |mut subscription| async move {
-            let changed = subscription.changed().await;
-            Some((file_changes(&changed), subscription))
-        });
-        Ok(self.until_stopped(stream::once(ready(pb::FileChanges::default())).chain(changes.filter_map(ready))))
     }
 
     async fn get_registry_login(
@@ -342,26 +215,6 @@ impl TaskAccess for AccessService {
         self.store.record_slow_start(self.calling_node(&request)?, request.get_ref());
         Ok(Response::new(pb::Empty {}))
     }
-
-    async fn listen_for_tunnels(
-        &self,
-        request: Request<pb::Empty>,
-    ) -> Result<Response<Self::ListenForTunnelsStream>, Status> {
-        let node = self.calling_node(&request)?;
-        let listening = (OfferListener::new(&self.tunnels, node), self.store.clone());
-        Ok(self.until_stopped(stream::unfold(listening, move |(mut listener, store)| async move {
-            let offer = listener.next_offer(|| store.read().node(node).is_some()).await?;
-            Some((offer, (listener, store)))
-        })))
-    }
-
-    async fn accept_tunnel(&self, request: Request<Parts>) -> Result<Response<Self::AcceptTunnelStream>, Status> {
-        let (node, mut from_node) = (self.calling_node(&request)?, request.into_inner());
-        let first = from_node.message().await?.ok_or(AccessError::NoStart)?;
-        let tunnel = self.tunnels.lock().offered.remove(&(node, first.id)).ok_or(AccessError::NoStart)?;
-        tunnel.accepted.send(from_node).map_err(|_| AccessError::NoStart)?;
-        Ok(Response::new(relayed(tunnel.from_user, &self.stop)))
-    }
 }
 
 #[tonic::async_trait]
@@ -410,14 +263,19 @@ impl Tunnels for AccessService {
         request: Request<pb::NetworkReportRequest>,
     ) -> Result<Response<pb::NetworkReport>, Status> {
         self.require_manager(&request)?;
-        let offer = pb::TunnelOffer { wants_network_report: true, ..new_offer() };
-        Ok(Response::new(self.ask_for_report(&request.get_ref().node, offer).await?))
+        let node = NodeId::from_bytes(&request.get_ref().node).map_err(AccessError::Id)?;
+        let asking = self
+            .links
+            .ask(node, NETWORK_REPORT_TIME_MAX, |mut it| async move { it.examine_network(pb::Empty {}).await });
+        Ok(Response::new(asking.await.map_err(|failure| self.unreached(node, failure))?))
     }
 
     async fn test_ports(&self, request: Request<pb::PortTest>) -> Result<Response<pb::PortTestReply>, Status> {
         self.require_manager(&request)?;
-        let offer = pb::TunnelOffer { port_test: Some(Box::new(request.get_ref().clone())), ..new_offer() };
-        Ok(Response::new(self.ask_for_report(&request.get_ref().node, offer).await?))
+        let (node, test) =
+            (NodeId::from_bytes(&request.get_ref().node).map_err(AccessError::Id)?, request.into_inner());
+        let asking = self.links.ask(node, NETWORK_REPORT_TIME_MAX, |mut it| async move { it.test_ports(test).await });
+        Ok(Response::new(asking.await.map_err(|failure| self.unreached(node, failure))?))
     }
 
     async fn open_tunnel(&self, request: Request<Parts>) -> Result<Response<Self::OpenTunnelStream>, Status> {
@@ -433,14 +291,16 @@ impl Tunnels for AccessService {
         if let Some(user) = &user {
             start.user.clone_from(&user.name);
         }
-        let (node, mut offer) = self.admit(&start, manager)?;
+        let (node, mut guest) = self.admit(&start, manager)?;
         if let Some(user) = user {
-            offer.denies_privileges |= !user.is_admin;
-            offer.peer = user.peer;
+            guest.denies_privileges |= !user.is_admin;
+            guest.peer = user.peer;
         }
-        let service = TaskId::from_bytes(&offer.task).ok().and_then(|id| Some(self.store.read().task(id)?.service));
+        let service = TaskId::from_bytes(&guest.task).ok().and_then(|id| Some(self.store.read().task(id)?.service));
         let awake = service.and_then(|service| self.store.use_stack_of(service));
-        let from_node = self.connect(node, offer, from_user.boxed()).await?;
+        let parts = to_node(pb::TunnelPart { guest: Some(Box::new(guest)), ..Default::default() }, from_user);
+        let asking = self.links.ask(node, TUNNEL_ACCEPT_TIME_MAX, |mut it| async move { it.serve_guest(parts).await });
+        let from_node = asking.await.map_err(|failure| self.unreached(node, failure))?;
         // Move the permit into the stream, so that it is held until the user's call ends.
         let parts = relayed(from_node, &self.stop).inspect(move |_| {
             let _held = (&permit, &awake);
@@ -470,27 +330,5 @@ mod tests {
         assert_eq!(successes(vec![data(), lost(), end()]).await, [true, false]);
         stop.cancel();
         assert_eq!(successes(vec![data(), end()]).await, [false]);
-    }
-
-    #[tokio::test]
-    async fn node_stays_registered_until_its_newest_stream_is_closed() {
-        let (table, node) = (Arc::<Mutex<TunnelTable>>::default(), NodeId::new(1));
-        let (mut old, mut new) = (OfferListener::new(&table, node), OfferListener::new(&table, node));
-        assert_eq!(old.next_offer(|| true).await, None);
-        drop(old);
-        assert_eq!(table.lock().listeners.len(), 1);
-        assert_eq!(new.next_offer(|| false).await, None, "the stream of a removed node ends");
-        drop(new);
-        assert!(table.lock().listeners.is_empty());
-    }
-
-    #[tokio::test]
-    async fn incomplete_or_oversized_network_report_is_rejected() {
-        let read = |parts: Vec<pb::TunnelPart>| read_report::<pb::NetworkReport>(stream::iter(parts).map(Ok).boxed());
-        let report = pb::NetworkReport { is_complete: true, ..pb::NetworkReport::default() };
-        let bytes = report.encode_to_vec();
-        assert_eq!(read(vec![part(&bytes[..1], false), part(&bytes[1..], true)]).await, Some(report));
-        assert_eq!(read(vec![part(&bytes, false)]).await, None);
-        assert_eq!(read(vec![part(&bytes.repeat(NETWORK_REPORT_BYTES_MAX), true)]).await, None);
     }
 }

@@ -33,4 +33,4 @@ pub use crate::requests::{data, routes};
 #[doc(inline)]
 pub use crate::requests::{error, lookup, network, node_removal, rollout, single_writer};
 pub use error::ApiError;
-pub use service::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};
+pub use service::{ControlService, PeerStatus};

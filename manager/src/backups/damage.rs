@@ -1,39 +1,12 @@
-//! Tells a node the known damage of its job's repositories, and stores the damage that any read has met.
-//!
-//! Jobs store neither. So a node always starts from the newest status.
+//! Stores the damage that any read has met.
 
-use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
-use skep_proto::model::{Moment, NodeId, NodeState};
+use skep_proto::model::{Moment, NodeId};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind, BackupJobPhase};
 
 use super::jobs;
-use crate::data::mark_on;
 use crate::store::{Change, State};
-
-/// Returns a job as its node gets it.
-pub(super) fn for_node(state: &State, job: &pb::BackupJob) -> pb::BackupJob {
-    let mut sent = job.clone();
-    for volume in &mut sent.volumes {
-        volume.accepts_loss = job.kind() == BackupJobKind::Restore
-            && job.attempt().is_none()
-            && !replaces_files(state, job.node_id(), volume);
-        let record = state.volume_backup(&volume.backup);
-        for place in &mut volume.repositories {
-            place.status = record.and_then(|it| it.status(place.target_name())).cloned();
-        }
-    }
-    sent
-}
-
-/// Returns whether a restore replaces files that a node still has. An incomplete copy must not do that.
-fn replaces_files(state: &State, own: NodeId, volume: &pb::BackupJobVolume) -> bool {
-    state.nodes().filter(|node| node.status.state != NodeState::Down).any(|node| {
-        let mark = mark_on(node, &volume.source).filter(|it| it.content != DataContent::Empty);
-        mark.and_then(|it| it.id).is_some_and(|id| node.id == own || volume.replaced_ids.contains(&id.get()))
-    })
-}
 
 /// Like [`jobs::after_report`]. Also stores the findings of the node, and tells the user of the job.
 pub(super) fn after_report(state: &State, node: NodeId, report: &pb::BackupJobReport, now: Moment) -> Vec<Change> {

@@ -1,4 +1,4 @@
-//! Tells an agent about which host paths it must report, and to which of its data slots are bound.
+//! Tells an agent about its data: the host paths to report, the bound copies, the moves and the backup jobs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use skep_proto::model::data::DATA_BYTES_MAX;
 use skep_proto::model::{FeatureLevel, NodeId};
 use skep_proto::pb;
 
+use crate::policy::{job_for_node, volume_orders};
 use crate::store::State;
 
 /// The paths that a session has sent to its agent.
@@ -14,12 +15,14 @@ use crate::store::State;
 pub(super) struct SentPaths {
     paths: Option<Arc<BTreeSet<String>>>,
     copies: Option<pb::BoundCopies>,
+    moves: Option<pb::VolumeOrders>,
+    jobs: Option<pb::BackupJobs>,
     /// The feature level at which the paths were sent.
     level: FeatureLevel,
 }
 
 impl SentPaths {
-    /// Adds the paths and the bound copies to the assignments if they have changed.
+    /// Adds the parts that have changed to the assignments.
     pub(super) fn add_to(
         &mut self,
         mut pages: Vec<pb::Assignments>,
@@ -27,12 +30,14 @@ impl SentPaths {
         state: &State,
     ) -> Vec<pb::Assignments> {
         let watched_paths = self.changed_paths(state);
-        let bound_copies = self.changed_copies(node, state);
-        if watched_paths.is_some() || bound_copies.is_some() {
-            if pages.is_empty() {
-                pages.push(pb::Assignments::default());
-            }
-            (pages[0].watched_paths, pages[0].bound_copies) = (watched_paths, bound_copies);
+        let bound_copies = changed(&mut self.copies, state.bound_copies(node));
+        let volume_orders = changed(&mut self.moves, volume_orders(state, node));
+        let jobs = state.backup_jobs_on(node).map(|job| job_for_node(state, job)).collect();
+        let backup_jobs = changed(&mut self.jobs, pb::BackupJobs { jobs });
+        if watched_paths.is_some() || bound_copies.is_some() || volume_orders.is_some() || backup_jobs.is_some() {
+            pages.resize_with(pages.len().max(1), Default::default);
+            let first = std::mem::take(&mut pages[0]);
+            pages[0] = pb::Assignments { watched_paths, bound_copies, volume_orders, backup_jobs, ..first };
         }
         pages
     }
@@ -53,13 +58,9 @@ impl SentPaths {
         });
         Some(pb::WatchedPaths { paths: paths.cloned().collect(), describe_again })
     }
+}
 
-    fn changed_copies(&mut self, node: NodeId, state: &State) -> Option<pb::BoundCopies> {
-        let copies = Some(state.bound_copies(node));
-        if copies == self.copies {
-            return None;
-        }
-        self.copies.clone_from(&copies);
-        copies
-    }
+/// Returns a part if it differs from the sent one, and records it as sent.
+fn changed<T: Clone + PartialEq>(sent: &mut Option<T>, part: T) -> Option<T> {
+    (sent.as_ref() != Some(&part)).then(|| sent.insert(part).clone())
 }

@@ -1,13 +1,13 @@
-//! Answers the users' questions about the past, from the history of the nodes.
+//! Answers the users' questions about logs and about the past, from the history of the nodes.
 //!
 //! - **Owns** nothing that is stored. Each node keeps its own history (`skep-history`), and each manager a diary there.
-//! - **Input and output.** [`selection`] turns a query into a question. `service` sends it to the nodes through
-//!   tunnels, and merges their answers. [`facts`] finds the entries for a manager's diary, and [`timeline`] reads
+//! - **Input and output.** [`selection`] turns a query into a question. `service` sends it to the nodes,
+//!   and merges their answers. [`facts`] finds the entries for a manager's diary, and [`timeline`] reads
 //!   the entries of all managers.
 //! - **Invariants.** A token gets only what was stored under the name of its stack; the node and the leader both
 //!   check this. A node that does not answer is named, and costs only its own data.
 //! - **Crash and leader change.** Open calls fail. Nothing is lost.
-//! - **Why not the log broker?** Its subscriptions name tasks, and the state has forgotten most tasks of the past.
+//! - **`ServiceLogs`** is the same question about the files of the existing tasks, which a node can also follow.
 //! - **Why compare states for the diary?** `apply` must not depend on a disk that history may have filled.
 
 mod facts;
@@ -19,4 +19,4 @@ mod timeline;
 
 pub use facts::{DiaryKeeper, problem_entry};
 pub(crate) use selection::HistoryError;
-pub(crate) use service::HistoryService;
+pub(crate) use service::{HistoryService, LogSelection};

@@ -36,7 +36,7 @@ pub(crate) enum HistoryError {
         "find revision {number} of stack {stack}: no manager remembers it; `skep timeline {stack} --since 30d` lists the revisions"
     )]
     Revision { stack: String, number: u64 },
-    #[error("read the history: too many users read it at the moment; try again later")]
+    #[error("read logs or the history: too many users do so at the moment; try again later")]
     Busy,
     #[error(
         "erase all of the history: {0}; the other nodes have erased theirs, so repeat the command when all nodes answer"
@@ -189,6 +189,11 @@ impl HistoryPlan {
             topic == HistoryTopic::Samples && node.is_some() && stacks.is_empty() && refs.is_empty();
         question.query = Some(own);
         Ok(Self { question, node: node.map(|node| node.id), refs })
+    }
+
+    /// Plans a question that has no names of a user.
+    pub(super) fn of(question: pb::HistoryQuestion) -> Self {
+        Self { question, node: None, refs: Vec::new() }
     }
 
     /// Records that a history has something for the selectors that meet a condition.

@@ -24,18 +24,20 @@
 //! Files: [`tls`] (TLS configuration), [`run`] (the accept loop), [`connection_table`] (which
 //! connection must end if there are too many), [`connection_permit`] (permits for connections),
 //! [`handshake_limit`] (the rate limit on handshakes), [`meter`] (the size limit of a handshake),
-//! [`client`] (connections to other managers).
+//! [`client`] (connections to other managers), [`links`] (calls to nodes).
 
 pub mod client;
 pub mod connection_permit;
 pub mod connection_table;
 pub mod error;
 pub mod handshake_limit;
+pub mod links;
 pub mod meter;
 pub mod run;
 pub mod tls;
 
 pub use client::Dialer;
 pub use error::{DialError, NetError};
+pub use links::{NodeFailure, NodeLinks};
 pub use run::{Listener, RequestHandler};
 pub use tls::{TlsSlot, client_config, server_config, verify_chain, verify_chain_as};

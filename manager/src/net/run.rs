@@ -261,6 +261,7 @@ async fn serve<S: RequestHandler>(
 async fn handshake(stream: TcpStream, from: IpAddr, tls: &TlsSlot, limit: &HandshakeLimit) -> Option<TlsConnection> {
     // Send small messages without delay, because a caller waits for each of them.
     let _ = stream.set_nodelay(true);
+    let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(skep_api::node_link::UNSENT_BYTES_MAX);
     let accepting = async {
         // Wait for the first byte, so that no TLS session is created for a client that sends
         // nothing.

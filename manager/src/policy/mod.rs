@@ -4,6 +4,7 @@
 //! - `trials.rs` says which releases requests judge, and whether they may go on. `routes/judge` makes the findings.
 //! - `traffic.rs` has the requests of the last hour, and says which routes keep failing.
 //! - `significance.rs` compares two shares of failures.
+//! - `orders.rs` has the moves and backup jobs of a node.
 //! - `reach.rs` says which services a change can affect.
 //! - `symptoms.rs` finds the tasks that keep crashing, and the release after which a fault began.
 //! - `siblings.rs` finds the services that are members of one cluster.
@@ -13,6 +14,7 @@
 //!
 //! **Leader change.** The findings and the requests are only in the leader's memory. A new leader collects them again.
 
+mod orders;
 mod paths;
 mod reach;
 mod siblings;
@@ -24,6 +26,8 @@ mod symptoms;
 mod traffic;
 mod trials;
 
+pub(crate) use orders::job_for_node;
+pub use orders::volume_orders;
 pub(crate) use reach::{dependents, shares_source};
 pub(crate) use siblings::siblings;
 pub(crate) use significance::{RequestCounts, fisher};

@@ -19,8 +19,8 @@ use skep_proto::pb::followers_server::FollowersServer;
 use skep_proto::pb::history_server::HistoryServer;
 use skep_proto::pb::image_agent_server::ImageAgentServer;
 use skep_proto::pb::keeper_server::KeeperServer;
-use skep_proto::pb::log_broker_server::LogBrokerServer;
 use skep_proto::pb::membership_server::MembershipServer;
+use skep_proto::pb::node_links_server::NodeLinksServer;
 use skep_proto::pb::rights_server::RightsServer;
 use skep_proto::pb::routes_server::RoutesServer;
 use skep_proto::pb::secret_import_server::SecretImportServer;
@@ -35,7 +35,7 @@ use tokio_util::task::TaskTracker;
 
 use super::services::{LocalApi, ServiceSet, Services};
 use crate::access::AccessService;
-use crate::api::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};
+use crate::api::{ControlService, PeerStatus};
 use crate::ca::{CaService, NodeIdentity};
 use crate::dispatcher::Dispatcher;
 use crate::forward::{Forward, ForwardContext};
@@ -43,10 +43,9 @@ use crate::group::{Leadership, Reachability};
 use crate::guard::Guard;
 use crate::history::HistoryService;
 use crate::leader::{self, lead};
-use crate::limits::{LOG_MESSAGE_BYTES_MAX, TUNNEL_MESSAGE_BYTES_MAX};
-use crate::logs::LogBroker;
+use crate::limits::TUNNEL_MESSAGE_BYTES_MAX;
 use crate::membership::MembershipService;
-use crate::net::{Dialer, Listener, NetError, TlsSlot, client_config, server_config};
+use crate::net::{Dialer, Listener, NetError, NodeLinks, TlsSlot, client_config, server_config};
 use crate::raft::RaftService;
 use crate::store::Store;
 use crate::sys::Consensus;
@@ -90,53 +89,54 @@ impl ManagerServer {
         let ServerContext { store, consensus, raft, leadership, leader, reachable, dialer } = context;
         let NodeIdentity { node, certificate, key, root, .. } = identity;
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let logs = LogBroker::new(store.clone(), stop.clone());
+        let links = NodeLinks::new(store.clone());
         let dispatcher = Dispatcher::new(store.clone(), consensus.own_id(), leader.clone());
         let peer_status = PeerStatus { leader: leader.clone(), reachable: reachable.clone(), group: consensus.group() };
-        let images = crate::images::ImageService::new(store.clone(), stop.clone());
-        let control = ControlService::new(store.clone(), log_reader(&logs), *node, peer_status);
-        let membership = MembershipService::new(store.clone(), Arc::clone(&consensus), dialer.clone(), *node);
+        let images = crate::images::ImageService::new(store.clone(), links.clone(), stop.clone());
+        let history = HistoryService::new(store.clone(), links.clone(), stop.clone());
         let guard = Guard::new(store.clone(), *node);
         let routes = crate::routes::RouteService::new(store.clone());
         let backups = crate::backups::BackupService::new(store.clone(), stop.clone());
         let ca = CaService::new(store.clone());
-        let access = AccessService::new(store.clone(), *node, stop.clone());
-        let volumes = crate::volumes::VolumeService::new(store.clone(), stop.clone());
-        let services = Services(Arc::new(ServiceSet {
-            volumes: VolumesServer::new(volumes.clone()),
-            volume_agent: VolumeAgentServer::new(volumes),
-            access: TaskAccessServer::new(access.clone()).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX),
-            secret_import: SecretImportServer::new(access.clone()),
-            tunnels: TunnelsServer::new(access.clone()).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX),
-            authority: AuthorityServer::new(ca.clone()),
-            backups: BackupsServer::new(backups.clone()),
-            backup_holders: BackupHoldersServer::new(backups.clone()),
-            backup_agent: BackupAgentServer::new(backups),
-            guard: guard.clone(),
-            routes: RoutesServer::new(routes.clone()),
-            edge_agent: EdgeAgentServer::new(routes),
-            rights: RightsServer::new(guard.clone()),
-            audit: AuditIntakeServer::new(guard.clone()),
-            ca: CaServer::new(ca),
-            certificates: CertificatesServer::new(crate::certificates::CertificateService(store.clone())),
-            control: ControlServer::new(control),
-            dispatcher: DispatcherServer::new(dispatcher.clone()),
-            followers: FollowersServer::new(crate::follow::FollowService::new(store.clone(), *node)),
-            history: history_server(&store, access.clone()),
-            images: ClusterImagesServer::new(images.clone()),
-            image_agent: ImageAgentServer::new(images.clone()),
-            keepers: KeeperServer::new(dispatcher.clone()),
-            logs: LogBrokerServer::new(logs).max_decoding_message_size(LOG_MESSAGE_BYTES_MAX),
-            membership: MembershipServer::new(membership),
-            raft: raft.map(RaftService::server),
-        }));
+        let access = AccessService::new(store.clone(), links.clone(), *node, stop.clone());
+        let volumes = crate::volumes::VolumeService::new(store.clone(), links.clone());
+        let membership = MembershipService::new(store.clone(), Arc::clone(&consensus), dialer.clone(), *node);
+        let mut set = ServiceSet::new(guard.clone());
+        set.add(VolumesServer::new(volumes.clone()));
+        set.add(VolumeAgentServer::new(volumes));
+        set.add(TaskAccessServer::new(access.clone()).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX));
+        set.add(SecretImportServer::new(access.clone()));
+        set.add(TunnelsServer::new(access.clone()).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX));
+        set.add(AuthorityServer::new(ca.clone()));
+        set.add(BackupsServer::new(backups.clone()));
+        set.add(BackupHoldersServer::new(crate::backups::HolderService(backups.clone(), links.clone())));
+        set.add(BackupAgentServer::new(backups));
+        set.add(RoutesServer::new(routes.clone()));
+        set.add(EdgeAgentServer::new(routes));
+        set.add(RightsServer::new(guard.clone()));
+        set.add(AuditIntakeServer::new(guard.clone()));
+        set.add(CaServer::new(ca));
+        set.add(CertificatesServer::new(crate::certificates::CertificateService(store.clone())));
+        set.add(ControlServer::new(ControlService::new(store.clone(), history.clone(), *node, peer_status)));
+        set.add(DispatcherServer::new(dispatcher.clone()));
+        set.add(FollowersServer::new(crate::follow::FollowService::new(store.clone(), *node)));
+        set.add(HistoryServer::new(history));
+        set.add(ClusterImagesServer::new(images.clone()));
+        set.add(ImageAgentServer::new(images.clone()));
+        set.add(KeeperServer::new(dispatcher.clone()));
+        set.add(NodeLinksServer::new(links.clone()).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX));
+        set.add(MembershipServer::new(membership));
+        // In some tests, the manager has no Raft peers.
+        raft.into_iter().for_each(|raft| set.add(raft.server()));
         let own_id = consensus.own_id();
         let context = ForwardContext { store: store.clone(), own: own_id, leader, reachable, dialer: dialer.clone() };
-        let calls = Forward::new(services, context, tasks.clone(), stop.clone());
+        let calls = Forward::new(Services(Arc::new(set)), context, tasks.clone(), stop.clone());
         let leader_context = leader::LeaderContext { store, dispatcher, consensus, dialer: dialer.clone() };
         let tls = TlsSlot::new(server_config(certificate, key, root)?);
         let listener = Listener::bind(listen, tls.clone(), calls.clone()).await?;
         let address = listener.address();
+        tasks.spawn(essential("the links of the nodes", links.run(stop.clone())));
+        tasks.spawn(essential("the notices of new secrets", access.announce_files()));
         tasks.spawn(essential("the repair of images", images.run(leadership.clone())));
         tasks.spawn(essential("the listener of the manager's port", listener.run(stop.clone())));
         tasks.spawn(essential("the supervisor of the leader's loops", lead(leader_context, leadership, stop.clone())));
@@ -176,22 +176,4 @@ impl ManagerServer {
         self.tasks.close();
         self.tasks.wait().await;
     }
-}
-
-/// Returns an adapter through which the API reads from the log broker. The two components do not
-/// depend on each other directly.
-fn log_reader(logs: &LogBroker) -> ReadLogs {
-    let logs = logs.clone();
-    Arc::new(move |selection: LogSelection| {
-        let stream = logs.read(selection.services, selection.tasks, selection.options)?;
-        Ok(Box::pin(stream) as ReplyStream<_>)
-    })
-}
-
-/// Returns the service for history, which reaches the nodes through the tunnels of `access`.
-fn history_server(store: &Store, access: AccessService) -> HistoryServer<HistoryService> {
-    HistoryServer::new(HistoryService::new(
-        store.clone(),
-        Arc::new(move |node, question| access.ask_history(node, question)),
-    ))
 }

@@ -93,30 +93,6 @@ fn check(state: &State, it: &VolumeMove) -> Result<(), String> {
     if it.phase == MovePhase::Checking && it.is_target_done { group.check_room(target, &[]) } else { Ok(()) }
 }
 
-/// Returns what a node must do. The orders do not change with the progress of a copy.
-#[must_use]
-pub fn orders(state: &State, node: NodeId) -> pb::VolumeOrders {
-    let order = |it: &VolumeMove| {
-        let target = state.node(it.target);
-        let plain = VolumeMove::new(it.id, it.source, it.target, it.volumes.clone());
-        pb::VolumeOrder {
-            state: Some((&VolumeMove { phase: it.phase, port: it.port, ..plain }).into()),
-            target_name: target.map(|target| target.description.hostname.clone()).unwrap_or_default(),
-            target_address: target
-                .and_then(|target| target.status.address.parse().ok().or_else(|| target.data_path_address()))
-                .map(|address| address.to_canonical().to_string())
-                .unwrap_or_default(),
-        }
-    };
-    let moved = state.node(node).into_iter().flat_map(|node| &node.status.moved_volumes);
-    pb::VolumeOrders {
-        orders: state.volume_moves().filter(|it| it.occupies(node)).map(order).collect(),
-        usage_question: 0,
-        request: None,
-        old_volumes: moved.filter(|(_, is_here)| !**is_here).map(|(name, _)| name.clone()).collect(),
-    }
-}
-
 /// Returns the move after a report of a node, or `None` if the report does not count.
 #[must_use]
 pub fn after_report(state: &State, node: NodeId, report: &pb::VolumeMoveReport) -> Option<VolumeMove> {

@@ -16,8 +16,6 @@
 //!   waits, because a stored order could delete data much later.
 //! - **Why is a move stored with its target?** It must last as long as the target has a copy that is
 //!   not installed, even if an operator removes the source.
-//! - **Why do the orders not come with the assignments?** An older agent ends its session when it
-//!   gets an unknown message.
 //!
 //! Read next: [`start`] for the refusals, then [`advance`] for the phases.
 
@@ -31,11 +29,12 @@ mod start;
 #[cfg(test)]
 mod tests;
 
-pub use advance::{advance, after_report, orders};
+pub use advance::{advance, after_report};
 pub use error::MoveError;
 pub(crate) use error::VolumeRequestError;
 pub use run::run;
 pub use service::VolumeService;
 pub use start::start;
 
+pub use crate::policy::volume_orders as orders;
 pub(crate) use crate::requests::{Handover, HandoverJudge, check_room};

@@ -4,11 +4,17 @@ use std::collections::BTreeSet;
 
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, Node, NodeId, Service, VolumeMove};
-use skep_proto::pb::{self, VolumeAction};
+use skep_proto::pb;
 
 use super::VolumeRequestError;
 use crate::requests::lookup;
 use crate::store::State;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum VolumeAction {
+    Remove,
+    Restore,
+}
 
 /// A request to remove a volume on a node, or to restore it.
 #[derive(Clone, Debug)]

@@ -1,35 +1,30 @@
-//! The RPCs with which users manage volumes, and those with which nodes get their orders.
+//! The RPCs with which users manage volumes, and with which nodes report on moves.
 
 mod requests;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::{self, BoxStream};
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use skep_proto::model::{MovePhase, NodeId, VolumeMove};
 use skep_proto::pb;
 use skep_proto::pb::volume_agent_server::VolumeAgent;
 use skep_proto::pb::volumes_server::Volumes;
-use tokio::sync::mpsc;
-use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use self::requests::NodeRequests;
-use super::advance::{after_report, orders};
+use super::advance::after_report;
 use super::listing::{VolumeUsages, cluster_volumes, move_entry};
-use super::removal::VolumeChange;
+use super::removal::{VolumeAction, VolumeChange};
 use super::start::{AbleNodes, MoveSizes, start, start_with_sizes};
 use super::{HandoverJudge, MoveError};
 use crate::caller::Caller;
 use crate::guard::UserCall;
 use crate::limits::VOLUME_REPORT_PRICE;
+use crate::net::NodeLinks;
 use crate::rate_limit::RateLimit;
 use crate::requests::FreeDisks;
-use crate::store::{Change, ProposeError, Refusal, State, Store, Transaction, Watch};
+use crate::store::{Change, ProposeError, Refusal, State, Store, Transaction};
 use crate::sys;
 
 /// A listing shows no sizes for the nodes that have not answered after this time.
@@ -38,60 +33,19 @@ const USAGE_TIME_MAX: Duration = Duration::from_secs(10);
 /// A call fails after this many proposals that were computed from an outdated move.
 const TRIES_MAX: usize = 10;
 
-type UsageAnswer = (NodeId, BTreeMap<String, pb::NodeVolumeUsage>);
-
-/// The number of a question about sizes, and the channel for its answers.
-type UsageQuestion = (u64, mpsc::Sender<UsageAnswer>);
-
 /// The gRPC services `Volumes` and `VolumeAgent`.
 #[derive(Clone, Debug)]
 pub struct VolumeService {
     store: Store,
-    stop: CancellationToken,
-    /// Passes the number of a question about sizes to the stream of each node.
-    listeners: Arc<Mutex<BTreeMap<NodeId, mpsc::Sender<u64>>>>,
-    question: Arc<Mutex<Option<UsageQuestion>>>,
+    links: NodeLinks,
     /// Held during a question, because it makes each node read all its directories.
     asking: Arc<tokio::sync::Mutex<()>>,
     reports: Arc<Mutex<RateLimit<NodeId>>>,
-    requests: Arc<NodeRequests>,
-}
-
-/// The stream of orders of one node.
-struct OrderStream {
-    store: Store,
-    node: NodeId,
-    changes: Watch,
-    questions: mpsc::Receiver<u64>,
-    requests: mpsc::Receiver<pb::VolumeRequest>,
-    sent: Option<pb::VolumeOrders>,
-}
-
-impl OrderStream {
-    /// Waits for the next message. Returns `None` if the node has a newer stream or was removed.
-    async fn next(&mut self) -> Option<pb::VolumeOrders> {
-        loop {
-            let (usage_question, request) = tokio::select! {
-                () = self.changes.changed() => (0, None),
-                question = self.questions.recv() => (question?, None),
-                Some(request) = self.requests.recv() => (0, Some(request)),
-            };
-            let state = self.store.read();
-            let current = orders(&state, state.node(self.node)?.id);
-            if usage_question != 0 || request.is_some() || self.sent.as_ref() != Some(&current) {
-                self.sent = Some(current.clone());
-                return Some(pb::VolumeOrders { usage_question, request, ..current });
-            }
-        }
-    }
 }
 
 impl VolumeService {
-    /// Creates the services. Their streams end when `stop` is cancelled.
-    #[must_use]
-    pub fn new(store: Store, stop: CancellationToken) -> Self {
-        let (listeners, question, asking, reports, requests) = Default::default();
-        Self { store, stop, listeners, question, asking, reports, requests }
+    pub(crate) fn new(store: Store, links: NodeLinks) -> Self {
+        Self { store, links, asking: Arc::default(), reports: Arc::default() }
     }
 
     fn calling_node<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
@@ -103,9 +57,7 @@ impl VolumeService {
     }
 
     fn able_nodes(&self) -> AbleNodes {
-        let mut listeners = self.listeners.lock();
-        listeners.retain(|_, listener| !listener.is_closed());
-        listeners.keys().copied().collect()
+        self.links.linked().into_keys().collect()
     }
 
     /// Stores the moves that `plan` returns in one transaction. Plans again if one of them has changed
@@ -146,21 +98,12 @@ impl VolumeService {
                 state.node(*id).is_some_and(|it| it.has_contact() && !it.description.data.volumes.is_empty())
             });
         }
-        let (number, (sender, mut answers)) =
-            (u64::try_from(sys::random_bits() >> 64).unwrap_or(0) | 1, mpsc::channel(asked.len().max(1)));
-        *self.question.lock() = Some((number, sender));
-        asked.retain(|id| self.listeners.lock().get(id).is_some_and(|listener| listener.try_send(number).is_ok()));
-        let mut usages = VolumeUsages::new();
-        let collecting = async {
-            while !asked.is_empty()
-                && let Some((node, usage)) = answers.recv().await
-            {
-                asked.remove(&node);
-                usages.insert(node, usage);
-            }
+        let usage = |node| async move {
+            let asking =
+                self.links.ask(node, USAGE_TIME_MAX, |mut it| async move { it.measure_volumes(pb::Empty {}).await });
+            Some((node, asking.await.ok()?.volumes))
         };
-        drop(timeout(USAGE_TIME_MAX, collecting).await);
-        usages
+        join_all(asked.into_iter().map(usage)).await.into_iter().flatten().collect()
     }
 }
 
@@ -232,7 +175,7 @@ impl Volumes for VolumeService {
     ) -> Result<Response<pb::ClusterVolumes>, Status> {
         self.require_manager(&request)?;
         let call = UserCall::of(&request);
-        let change = VolumeChange { action: pb::VolumeAction::Remove, request: request.into_inner() };
+        let change = VolumeChange { action: VolumeAction::Remove, request: request.into_inner() };
         self.change(&call, &change).await.map(Response::new)
     }
 
@@ -243,7 +186,7 @@ impl Volumes for VolumeService {
         self.require_manager(&request)?;
         let (call, pb::RestoreClusterVolumeRequest { volume, node }) = (UserCall::of(&request), request.into_inner());
         let request = pb::RemoveClusterVolumeRequest { volume, node, ..Default::default() };
-        self.change(&call, &VolumeChange { action: pb::VolumeAction::Restore, request }).await.map(Response::new)
+        self.change(&call, &VolumeChange { action: VolumeAction::Restore, request }).await.map(Response::new)
     }
 
     async fn list_stack_volumes(
@@ -257,29 +200,6 @@ impl Volumes for VolumeService {
 
 #[tonic::async_trait]
 impl VolumeAgent for VolumeService {
-    type WatchVolumeOrdersStream = BoxStream<'static, Result<pb::VolumeOrders, Status>>;
-
-    async fn watch_volume_orders(
-        &self,
-        request: Request<pb::WatchVolumeOrdersRequest>,
-    ) -> Result<Response<Self::WatchVolumeOrdersStream>, Status> {
-        let node = self.calling_node(&request)?;
-        // A former leader may not know a move, and the node would then discard its copy.
-        self.store.barrier().await.map_err(MoveError::Write)?;
-        let (listener, questions) = mpsc::channel(1);
-        self.listeners.lock().insert(node, listener);
-        let orders = OrderStream {
-            store: self.store.clone(),
-            node,
-            changes: self.store.watch_node(node),
-            questions,
-            requests: self.requests.listen(node),
-            sent: None,
-        };
-        let messages = stream::unfold(orders, |mut orders| async { Some((Ok(orders.next().await?), orders)) });
-        Ok(Response::new(messages.take_until(self.stop.clone().cancelled_owned()).boxed()))
-    }
-
     async fn report_volume_move(
         &self,
         request: Request<pb::VolumeMoveReport>,
@@ -298,26 +218,6 @@ impl VolumeAgent for VolumeService {
                 }
                 _ => {}
             }
-        }
-        Ok(Response::new(pb::VolumeReportReply {}))
-    }
-
-    async fn answer_volume_request(
-        &self,
-        request: Request<pb::VolumeAnswer>,
-    ) -> Result<Response<pb::VolumeReportReply>, Status> {
-        self.requests.answer(self.calling_node(&request)?, request.into_inner());
-        Ok(Response::new(pb::VolumeReportReply {}))
-    }
-
-    async fn report_volume_usage(
-        &self,
-        request: Request<pb::VolumeUsageReport>,
-    ) -> Result<Response<pb::VolumeReportReply>, Status> {
-        let (node, report) = (self.calling_node(&request)?, request.into_inner());
-        if let Some((_, answers)) = self.question.lock().as_ref().filter(|(number, _)| *number == report.question) {
-            // This fails if the listing has stopped waiting.
-            drop(answers.try_send((node, report.volumes)));
         }
         Ok(Response::new(pb::VolumeReportReply {}))
     }

@@ -332,6 +332,8 @@ impl<'a> VolumeGroup<'a> {
             Err(format!("node {host} is not ready; try again when it is back"))
         } else if self.state.volume_moves().any(overlaps) {
             Err(format!("another move of it has not ended on node {host}; wait, or use --cancel"))
+        } else if let Some(gap) = node.description.version_gap() {
+            Err(format!("node {host} {gap}"))
         } else if !able.contains(&node.id) {
             Err(format!("node {host} has only just connected; try again"))
         } else {

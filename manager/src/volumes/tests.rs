@@ -12,8 +12,9 @@ use skep_proto::model::{
 };
 use skep_proto::pb;
 
-use super::advance::{STALL_MAX, advance, after_report, orders};
+use super::advance::{STALL_MAX, advance, after_report};
 use super::listing::cluster_volumes;
+use super::orders;
 use super::start::start;
 use crate::fixture::{World, node_id, spec};
 use crate::scheduler::SchedulePlan;

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use jiff::Timestamp;
 
 use super::route::wildcard_of;
+use super::{NodeId, TaskId};
 use crate::pb;
 
 /// One minute in milliseconds.
@@ -81,6 +82,7 @@ impl pb::HistorySelector {
     pub fn has_source(&self, source: &pb::LineSource) -> bool {
         self.has_service(&source.stack, &source.service)
             && [0, source.slot].contains(&self.slot)
+            && is_name(&self.service_id, &source.service_id)
             && source.task.starts_with(&self.task_prefix)
     }
 
@@ -90,6 +92,18 @@ impl pb::HistorySelector {
         let has_host = is_name(&self.host, &record.host) || wildcard_of(&record.host).as_ref() == Some(&self.host);
         let rest = record.path.strip_prefix(&self.path).filter(|rest| rest.is_empty() || rest.starts_with('/'));
         self.has_service(stack, &record.service) && has_host && (self.path.is_empty() || rest.is_some())
+    }
+}
+
+impl From<pb::LineSource> for pb::LogSource {
+    fn from(source: pb::LineSource) -> Self {
+        Self {
+            task: source.task.parse().map(TaskId::to_bytes).unwrap_or_default(),
+            service_name: source.service,
+            slot: source.slot,
+            node: source.node_id.parse().map(NodeId::to_bytes).unwrap_or_default(),
+            node_name: source.node,
+        }
     }
 }
 

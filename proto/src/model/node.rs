@@ -166,6 +166,14 @@ impl NodeDescription {
             (number, _) => FeatureLevel(number),
         }
     }
+
+    /// Returns why the node takes no calls and no orders for data from this version, if it is too old. The text
+    /// follows its name.
+    #[must_use]
+    pub fn version_gap(&self) -> Option<String> {
+        let version = &self.engine_version;
+        (self.protocol() < FeatureLevel(8)).then(|| format!("still runs Skep {version} (see `skep swarm upgrade`)"))
+    }
 }
 
 /// Operating system and architecture.

@@ -42,7 +42,7 @@ impl LogReader {
 
     /// Reads the log until it finds lines that match the query, and returns these lines. Returns an
     /// empty list if there are no more lines at this time.
-    pub(crate) fn next_lines(&mut self) -> Vec<LogLine> {
+    pub fn next_lines(&mut self) -> Vec<LogLine> {
         loop {
             match self.read_chunk() {
                 Some(lines) if lines.is_empty() => {}

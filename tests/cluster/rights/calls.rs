@@ -49,7 +49,7 @@ const CALLS: [(&str, &str); 5] = [
 ];
 
 /// The services for nodes and for the machine. No token may call them, except as listed above.
-const CLOSED: &str = "AuditIntake Ca ClusterImages Dispatcher EdgeAgent ImageAgent Keeper Local LogBroker Membership \
+const CLOSED: &str = "AuditIntake Ca ClusterImages Dispatcher EdgeAgent ImageAgent Keeper Local NodeAgent NodeLinks Membership \
     Followers BackupHolders Raft Rescue SecretImport TaskAccess VolumeAgent BackupAgent";
 
 /// Returns `SERVICE/METHOD` for each RPC.

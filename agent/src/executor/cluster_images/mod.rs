@@ -1,7 +1,7 @@
 //! Does this node's part in storing the images of the cluster, and gets such images for its tasks.
 //!
-//! - **Input and output.** The leader sends orders: find a name, describe or export an image, keep blobs, or send
-//!   them to another node. The node answers each.
+//! - **Input and output.** The leader calls the node to find a name, export an image, keep blobs, or send
+//!   them to another node.
 //! - **Owns** no state. The blobs are in the image crate's blob store.
 //! - **Connections.** As in a move of a volume, the receiver listens until the sender has connected.
 //!   So no port stays open, and the leader permits each copy.
@@ -9,7 +9,7 @@
 //!   complete list of those that it must keep.
 //! - **Leader change and crash.** Open orders fail, and the leader repeats them. Complete blobs stay.
 //!
-//! Read next: [`orders`] for the loop, [`receive`] for the copy, and [`sweep`] for the removal.
+//! Read next: [`orders`] for these calls, [`receive`] for the copy, and [`sweep`] for the removal.
 
 mod orders;
 mod receive;
@@ -40,7 +40,7 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Exchanges images with the other nodes.
 #[derive(Debug)]
-pub(super) struct ImageExchange {
+pub struct ImageExchange {
     images: ImageStore,
     /// Has the current certificate.
     view: OnceLock<watch::Receiver<AgentView>>,
@@ -53,7 +53,8 @@ pub(super) struct ImageExchange {
 
 /// The reason why an order or a copy has failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ExchangeError {
+#[expect(missing_docs, reason = "each variant has its sentence")]
+pub enum ExchangeError {
     #[error("{}", .0.message().trim_start_matches("failed to "))]
     Manager(Status),
     #[error("connect to {address} (the firewall must allow this TCP port between the nodes)")]
@@ -77,6 +78,12 @@ pub(super) enum ExchangeError {
 impl From<Status> for ExchangeError {
     fn from(status: Status) -> Self {
         Self::Manager(status)
+    }
+}
+
+impl From<ExchangeError> for Status {
+    fn from(error: ExchangeError) -> Self {
+        Self::failed_precondition(format!("failed to {}", skep_proto::chain::chain(&error)))
     }
 }
 

@@ -1,88 +1,42 @@
-//! Follows the leader's orders about images.
+//! Answers the leader's calls about images.
+#![expect(clippy::missing_errors_doc, reason = "each error is the reply to the leader")]
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io::{self, Read};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::TryStreamExt;
 use skep_image::blobs::{BlobSource, ImageParts};
 use skep_image::{Digest, ImageStore};
 use skep_proto::chain::chain;
 use skep_proto::model::NodeId;
 use skep_proto::pb;
 use skep_proto::pb::image_agent_client::ImageAgentClient;
-use skep_proto::pb::image_order::Order;
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
-use tonic::Status;
+use tokio::time::timeout;
 use tonic::transport::Channel;
 
 use super::{CONNECT_TIME_MAX, ExchangeError, ImageExchange, blocking_socket};
 use crate::executor::peer::secure_as_source;
 
-/// Delay before the stream of orders is opened again.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
-
 impl ImageExchange {
-    /// Follows the orders on the connection of a session, until the caller drops the future.
-    pub(in crate::executor) async fn serve(&self, channel: Channel) -> Infallible {
-        let client = ImageAgentClient::new(channel);
-        let following = async {
-            loop {
-                let status = self.follow(&client).await.err();
-                tracing::debug!(?status, "the manager sends no orders for images; will try again");
-                sleep(RETRY_DELAY).await;
-            }
-        };
-        tokio::select! { never = following => never, never = self.sweep_regularly(&client) => never }
+    /// Looks up a name in the node's own store.
+    pub async fn find(&self, name: String) -> Result<pb::NodeImage, ExchangeError> {
+        let found = self.with_store(move |images| Ok(images.own_image(&name))).await?;
+        Ok(found.filter(|it| it.can_export).map_or_else(Default::default, |image| pb::NodeImage {
+            id: image.id.to_string(),
+            named_at: image.named_ms,
+            is_loaded: self.images.is_loaded(&image.id),
+        }))
     }
 
-    /// Works on all orders at once. With a limit, two nodes could wait for each other's blobs.
-    async fn follow(&self, client: &ImageAgentClient<Channel>) -> Result<(), Status> {
-        let orders = client.clone().watch_image_orders(pb::ImageAgentRequest {}).await?.into_inner();
-        let answering = orders.try_for_each_concurrent(None, |order| async move {
-            let number = order.number;
-            let failure =
-                |error| pb::ImageAnswer { error: format!("failed to {}", chain(&error)), ..Default::default() };
-            let answer = self.execute(client, order).await.unwrap_or_else(failure);
-            client.clone().answer_image_order(pb::ImageAnswer { number, ..answer }).await.map(drop)
-        });
-        answering.await
-    }
-
-    async fn execute(
-        &self,
-        client: &ImageAgentClient<Channel>,
-        order: pb::ImageOrder,
-    ) -> Result<pb::ImageAnswer, ExchangeError> {
-        let mut answer = pb::ImageAnswer::default();
-        match order.order.ok_or_else(|| Status::unimplemented("read the order: upgrade this node"))? {
-            Order::Find(name) => {
-                let found = self.with_store(move |images| Ok(images.own_image(&name))).await?;
-                answer.found = found.filter(|it| it.can_export).map(|image| pb::NodeImage {
-                    id: image.id.to_string(),
-                    named_at: image.named_ms,
-                    is_loaded: self.images.is_loaded(&image.id),
-                });
-            }
-            Order::Export(id) => answer.parts = Some(self.with_store(move |images| export(&images, &id)).await?),
-            Order::Keep(places) => self.keep(client, order.number, places).await?,
-            Order::Send(delivery) => answer.is_busy = !self.send(delivery).await?,
-            Order::Sweep(sweep) => self.sweep_as_ordered(client, &sweep).await?,
-        }
-        Ok(answer)
+    /// Stores the blobs of an image of the node's own store.
+    pub async fn export(&self, id: String) -> Result<pb::ImageParts, ExchangeError> {
+        self.with_store(move |images| export(&images, &id)).await
     }
 
     /// Gets the missing blobs from other nodes, or else from this node's own copy of the image.
-    async fn keep(
-        &self,
-        client: &ImageAgentClient<Channel>,
-        order: u64,
-        places: pb::ImagePlaces,
-    ) -> Result<(), ExchangeError> {
+    pub async fn keep(&self, leader: Channel, places: pb::ImagePlaces) -> Result<(), ExchangeError> {
         let parts = Arc::new(places.parts.clone().unwrap_or_default());
         let [checked, wanted] = [(); 2].map(|()| Arc::clone(&parts));
         if self.with_store(move |images| missing(&images, &checked)).await?.is_empty() {
@@ -95,15 +49,17 @@ impl ImageExchange {
             }
             Ok(())
         };
-        let claim = pb::ImageClaim { order, ..Default::default() };
-        let Err(error) = self.receive(client, &claim, &places, Arc::new(store)).await else { return Ok(()) };
+        let claim = pb::ImageClaim { blobs: parts.blobs.keys().cloned().collect(), ..Default::default() };
+        let Err(error) = self.receive(&ImageAgentClient::new(leader), &claim, &places, Arc::new(store)).await else {
+            return Ok(());
+        };
         let rebuild =
             move |images| Ok(export(&images, &parts.image_id).is_ok() && missing(&images, &parts)?.is_empty());
         if self.with_store(rebuild).await? { Ok(()) } else { Err(error) }
     }
 
     /// Connects to another node, and serves it in the background. Returns false if this node is busy.
-    async fn send(&self, delivery: pb::BlobDelivery) -> Result<bool, ExchangeError> {
+    pub async fn send(&self, delivery: pb::BlobDelivery) -> Result<bool, ExchangeError> {
         let Ok(permit) = Arc::clone(&self.sends).try_acquire_owned() else { return Ok(false) };
         let pb::BlobDelivery { target, address, blobs } = delivery;
         let (own, target) = (self.identity()?, NodeId::from_bytes(&target).map_err(io::Error::other)?);

@@ -54,7 +54,8 @@ impl ImageExchange {
         (path, digest): (&str, &str),
         waits_for_manager: bool,
     ) -> Result<bool, ExchangeError> {
-        let (claim, mut attempts) = (pb::ImageClaim { task: task.to_bytes(), digest: digest.to_owned(), order: 0 }, 1);
+        let (claim, mut attempts) =
+            (pb::ImageClaim { task: task.to_bytes(), digest: digest.to_owned(), blobs: Vec::new() }, 1);
         loop {
             let channel = if waits_for_manager { Some(manager.channel().await) } else { manager.current_channel() };
             let Some(channel) = channel else { return Ok(false) };

@@ -22,7 +22,8 @@ const BLOB_GRACE: Duration = Duration::from_secs(3 * 3_600);
 
 impl ImageExchange {
     /// Sweeps from time to time, and tells `system df` and `image prune` which blobs must stay.
-    pub(super) async fn sweep_regularly(&self, client: &ImageAgentClient<Channel>) -> Infallible {
+    pub(in crate::executor) async fn sweep_regularly(&self, leader: Channel) -> Infallible {
+        let client = &ImageAgentClient::new(leader);
         let mut questions = self.images.kept_blobs_questions();
         let [mut sweeps, mut checks] = [SWEEP_PERIOD, DISK_CHECK_PERIOD].map(interval);
         sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -47,16 +48,15 @@ impl ImageExchange {
     }
 
     /// Removes the blobs of images that a user has removed.
-    pub(super) async fn sweep_as_ordered(
-        &self,
-        client: &ImageAgentClient<Channel>,
-        order: &pb::BlobSweep,
-    ) -> Result<(), ExchangeError> {
+    ///
+    /// # Errors
+    /// If the leader does not list the blobs to keep.
+    pub async fn sweep_as_ordered(&self, leader: Channel, order: &pb::BlobSweep) -> Result<(), ExchangeError> {
         let swept = match &order.blobs[..] {
             [] => SweptBlobs::OlderThan(Duration::ZERO),
             blobs => SweptBlobs::Listed(blobs.iter().map(|it| Digest::parse(it)).collect::<Result<_, _>>()?),
         };
-        self.sweep(client, swept).await
+        self.sweep(&ImageAgentClient::new(leader), swept).await
     }
 
     async fn sweep(&self, client: &ImageAgentClient<Channel>, swept: SweptBlobs) -> Result<(), ExchangeError> {

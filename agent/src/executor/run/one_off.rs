@@ -1,7 +1,7 @@
 //! Creates one-off containers, which run one command with the settings of a service.
 //!
-//! The order arrives through a tunnel, and the container lives only while this tunnel is open. The
-//! user attaches to the container and starts it through further tunnels. The container has no task
+//! The container lives only while the leader's call is open. The
+//! user attaches to the container and starts it through tunnels. The container has no task
 //! labels, so the agent, the load balancer and proxies ignore it.
 
 #![expect(clippy::disallowed_methods, reason = "driver: the next daemon finishes a removal that is cut off")]
@@ -9,7 +9,6 @@
 use std::error::Error;
 use std::sync::Arc;
 
-use futures_util::{FutureExt, StreamExt};
 use skep_engine::container::{
     ClusterNetworks, ContainerConfig, ContainerError, Containers, HealthCheck, HealthTest, LogChoice, NewContainer,
     RemoveRequest, StopRequest, WaitCondition,
@@ -22,10 +21,8 @@ use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
 use skep_proto::model::{NodeId, TaskId};
 use skep_proto::pb;
 use skep_runtime::container::StdinMode;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::sync::oneshot;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::image_volumes::UnstartedTasks;
 use super::{RuntimeExecutor, sources};
@@ -33,25 +30,12 @@ use crate::executor::container::spec;
 use crate::executor::inventory::{Inventory, WriterPhase};
 use crate::executor::supervisor::mount_user;
 use crate::executor::task_dir::TaskDir;
-use crate::executor::tunnel::GuestApi;
 use crate::network::NodeNetworks;
 use crate::order::TaskOrder;
 use crate::sys::Executor;
 use crate::task_container::LABEL_PREFIX;
 
-type OneOffOrders = mpsc::Receiver<(UnixStream, Box<pb::OneOffOrder>)>;
 type PrepareResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
-
-/// Returns an API that passes the tunnels with an order to the receiver, and all others to `api`.
-pub(super) fn divert_orders(api: GuestApi) -> (GuestApi, OneOffOrders) {
-    let (sender, orders) = mpsc::channel(1);
-    let serve = move |tunnel, mut offer: pb::TunnelOffer| {
-        let Some(order) = offer.one_off.take() else { return (api.0)(tunnel, offer) };
-        let sender = sender.clone();
-        async move { drop(sender.send((tunnel, order)).await) }.boxed()
-    };
-    (GuestApi(Arc::new(serve)), orders)
-}
 
 /// The files, images and addresses of a one-off container. Dropping the value releases them.
 struct OneOffResources {
@@ -76,25 +60,21 @@ impl Drop for OneOffResources {
 }
 
 impl OneOffResources {
-    /// Creates the container, and keeps it until its program ends or the tunnel closes.
-    async fn hold(self, container: NewContainer, mut tunnel: UnixStream) {
+    /// Creates the container, and keeps it until its program ends or the call does.
+    async fn hold(self, container: NewContainer, told: oneshot::Sender<Result<(), String>>, call: CancellationToken) {
         let created = self.containers.create(container).await;
         self.dir.detach_files();
         let ended = match created.and_then(|created| self.containers.wait(&created.id, WaitCondition::NextExit)) {
             Ok(ended) => ended,
-            Err(error) => return refuse(tunnel, error.into()).await,
+            Err(error) => return drop(told.send(Err(chain(&error).to_string()))),
         };
-        // If the tunnel is closed, the next read notices it.
-        let _ = tunnel.write_all(b"\n").await;
+        drop(told.send(Ok(())));
         tokio::select! {
             exit = ended => {
                 let is_success = exit.code == 0 && exit.error.is_empty();
                 self.inventory.follow(self.task, WriterPhase::Ended { is_success }).await;
-                drop(self);
-                // An earlier end of the tunnel would cut off the output that the user still reads.
-                let _ = tunnel.read_u8().await;
             }
-            _ = tunnel.read_u8() => self.remove().await,
+            () = call.cancelled() => self.remove().await,
         }
     }
 
@@ -110,30 +90,22 @@ impl OneOffResources {
     }
 }
 
-async fn refuse(mut tunnel: UnixStream, error: Box<dyn Error + Send + Sync>) {
-    let line = format!("{}\n", chain(&*error));
-    // The write fails only if the user has gone.
-    let _ = tunnel.write_all(line.as_bytes()).await;
-}
-
 impl RuntimeExecutor {
-    /// Carries out the orders of one session. The limit on tunnels also limits their number.
-    pub(super) async fn serve_one_offs(&self, orders: OneOffOrders) {
-        let serve = |(mut tunnel, order): (UnixStream, Box<pb::OneOffOrder>)| async move {
-            let prepared = tokio::select! {
-                prepared = Box::pin(self.prepare_one_off(*order)) => prepared,
-                _ = tunnel.read_u8() => return,
-            };
-            match prepared {
-                // The removal of the container must outlive the session.
-                Ok((resources, container)) => drop(tokio::spawn(resources.hold(container, tunnel))),
-                Err(error) => refuse(tunnel, error).await,
-            }
-        };
-        ReceiverStream::new(orders).for_each_concurrent(None, serve).await;
+    /// Creates a one-off container, and keeps it until the result is dropped.
+    ///
+    /// # Errors
+    /// A sentence for the user.
+    pub async fn hold_one_off(&self, order: pb::OneOffOrder) -> Result<DropGuard, String> {
+        let prepared = Box::pin(self.prepare_one_off(order)).await;
+        let (resources, container) = prepared.map_err(|error| chain(&*error).to_string())?;
+        let ((told, created), call) = (oneshot::channel(), CancellationToken::new());
+        // The removal of the container must outlive the call.
+        tokio::spawn(resources.hold(container, told, call.clone()));
+        let guard = call.drop_guard();
+        created.await.map_err(|error| error.to_string())?.map(|()| guard)
     }
 
-    /// Begins to remove the one-off containers whose tunnels have ended with the previous daemon.
+    /// Begins to remove the one-off containers whose calls have ended with the previous daemon.
     pub(super) fn remove_abandoned_one_offs(&self) {
         for info in self.runtime.list() {
             if let Some(task) = of_container(info.id.as_str(), &info.spec.labels) {

@@ -6,10 +6,8 @@
 //! the states of these containers. So a restarted daemon continues with the right step, and never
 //! runs a step twice.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
-use futures_util::{Stream, stream};
 use skep_engine::container::{ContainerConfig, ContainerError, HealthCheck, HealthTest, NewContainer, StopRequest};
 use skep_proto::chain::chain;
 use skep_proto::model::container::PRE_START_STEPS_MAX;
@@ -18,7 +16,6 @@ use skep_proto::model::{PreStartStep, TaskId};
 use skep_runtime::container::{NamespaceMode, NetworkMode, StdinMode};
 use skep_runtime::logs::{LogItem, LogQuery};
 use skep_runtime::{ContainerId, ContainerInfo, ContainerStatus};
-use tokio::sync::mpsc::Receiver;
 
 use super::{RuntimeExecutor, container_failed};
 use crate::executor::container::STEPS_LABEL;
@@ -223,32 +220,6 @@ impl RuntimeExecutor {
             }
         }
     }
-}
-
-/// Concatenates the logs of containers that run in sequence. The stream starts with the existing
-/// lines of all logs. In follow mode, it then yields one [`LogItem::CaughtUp`], and then new lines.
-pub(super) fn joined_logs(logs: VecDeque<Receiver<LogItem>>) -> impl Stream<Item = LogItem> + Send {
-    stream::unfold((logs, VecDeque::<Receiver<LogItem>>::new()), |(mut behind, mut followed)| async move {
-        while let Some(mut log) = behind.pop_front() {
-            match log.recv().await {
-                Some(line @ LogItem::Line(_)) => {
-                    behind.push_front(log);
-                    return Some((line, (behind, followed)));
-                }
-                Some(LogItem::CaughtUp) => followed.push_back(log),
-                None => {}
-            }
-            if behind.is_empty() && !followed.is_empty() {
-                return Some((LogItem::CaughtUp, (behind, followed)));
-            }
-        }
-        loop {
-            match followed.front_mut()?.recv().await {
-                Some(item) => return Some((item, (behind, followed))),
-                None => drop(followed.pop_front()),
-            }
-        }
-    })
 }
 
 #[cfg(test)]

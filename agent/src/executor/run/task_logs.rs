@@ -1,12 +1,10 @@
 //! Finds the logs of a task. After a reboot, a task has no containers, but the runtime keeps their
 //! logs until the task is removed.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 use skep_proto::model::TaskId;
 use skep_runtime::ContainerId;
-use skep_runtime::logs::{LogItem, LogQuery};
-use tokio::sync::mpsc::Receiver;
 
 use super::pre_start::{step_of, task_of_step};
 use super::{RuntimeExecutor, failed};
@@ -34,14 +32,6 @@ impl RuntimeExecutor {
         ids.retain(|id| task_of(id) == Some(task));
         ids.sort_by_key(|id| (step_of(id).map_or(usize::MAX, |(_, number)| number), id.as_str().len()));
         ids
-    }
-
-    /// Opens all logs of a task, oldest first. A task that has ended before its container was
-    /// created has none.
-    pub(super) fn open_logs(&self, task: TaskId, query: LogQuery) -> VecDeque<Receiver<LogItem>> {
-        let kept = self.kept_logs(task).into_iter().map(|id| self.runtime.read_kept_log(&id, query));
-        let containers = self.steps(task).into_iter().chain([container_id(&self.runtime, task)]);
-        kept.chain(containers.filter_map(|id| self.runtime.logs(&id, query).ok())).collect()
     }
 
     /// Lets the history read the logs of a task's containers, and these kept logs.

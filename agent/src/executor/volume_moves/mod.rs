@@ -1,6 +1,6 @@
 //! Does this node's part in moves of volumes, and tells the managers the sizes of its volumes.
 //!
-//! - **Input and output.** The leader sends the node's unfinished moves with their phases. The node
+//! - **Input and output.** The assignments have the unfinished moves with their phases. The node
 //!   compares them with its jobs and its disk, and reports its progress.
 //! - **Owns** one job for each move that is being checked or copied. The engine stores the marks and
 //!   the incoming copies.
@@ -12,10 +12,10 @@
 //!   complete. The next daemon gets the orders again, and cleans up or finishes the move.
 //!
 //! Read next: [`orders`] for the loop, [`job`] for the copy, and `../peer.rs` for the connection.
-//! [`requests`] removes and restores volumes for the users of a manager.
+//! [`requests`] measures, removes and restores volumes for the users of a manager.
 
 mod job;
 mod orders;
-mod requests;
+pub mod requests;
 
 pub(super) use orders::VolumeMover;

@@ -6,11 +6,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::Fuse;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
 use skep_engine::container::{ContainerDetails, Containers};
-use skep_engine::volume::{ANONYMOUS, MoveMark, Volumes};
+use skep_engine::volume::{MoveMark, Volumes};
 use skep_proto::chain::chain;
 use skep_proto::model::{ClusterEpoch, MovePhase, VolumeMove, VolumeMoveId};
 use skep_proto::pb;
@@ -22,7 +19,6 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::job::{CopyJob, JobOrder};
-use super::requests;
 use crate::AgentView;
 use crate::identity::Identity;
 
@@ -40,7 +36,8 @@ pub(in crate::executor) struct VolumeMover {
     job_ended: Arc<Notify>,
     /// Has the current certificate.
     view: OnceLock<watch::Receiver<AgentView>>,
-    containers: Containers,
+    /// The newest orders of a leader.
+    pub orders: watch::Sender<Option<pb::VolumeOrders>>,
 }
 
 #[derive(Debug)]
@@ -60,9 +57,9 @@ impl VolumeMover {
             cancelled: Vec::new(),
             job_ended: Arc::clone(&job_ended),
             volumes: containers.volumes().clone(),
-            containers: containers.clone(),
+            containers,
         };
-        Self { work: Arc::new(Mutex::new(work)), job_ended, view: OnceLock::new(), containers }
+        Self { work: Arc::new(Mutex::new(work)), job_ended, view: OnceLock::new(), orders: Default::default() }
     }
 
     pub(in crate::executor) fn use_view(&self, view: watch::Receiver<AgentView>) {
@@ -73,33 +70,21 @@ impl VolumeMover {
     pub(in crate::executor) async fn serve(&self, channel: Channel) -> Infallible {
         loop {
             let Err(status) = self.follow(VolumeAgentClient::new(channel.clone())).await;
-            tracing::debug!(%status, "the manager sends no orders for volumes; will try again");
+            tracing::debug!(%status, "the orders for volumes have failed; will try again");
             sleep(TICK).await;
         }
     }
 
     async fn follow(&self, mut client: VolumeAgentClient<Channel>) -> Result<Infallible, Status> {
-        let mut stream =
-            client.watch_volume_orders(pb::WatchVolumeOrdersRequest { takes_requests: true }).await?.into_inner();
-        let (mut orders, mut sent, mut is_busy) = (None::<pb::VolumeOrders>, Vec::new(), false);
-        let mut answering = Box::pin(Fuse::terminated());
-        let mut serving = FuturesUnordered::new();
+        let (mut orders, mut sent, mut is_busy) = (self.orders.subscribe(), Vec::new(), false);
+        orders.mark_changed();
         loop {
             tokio::select! {
-                message = stream.message() => {
-                    let mut message = message?.ok_or_else(|| Status::unavailable("the stream has ended"))?;
-                    if message.usage_question != 0 {
-                        answering.set(self.answer(client.clone(), message.usage_question).fuse());
-                    }
-                    serving.extend(message.request.take().map(|it| requests::serve(&self.containers, client.clone(), it)));
-                    orders = Some(message);
-                }
-                () = &mut answering => continue,
-                Some(()) = serving.next() => continue,
+                _ = orders.changed() => {}
                 () = self.job_ended.notified() => {}
                 () = sleep(TICK), if is_busy => {}
             }
-            let (Some(orders), Some(view)) = (orders.clone(), self.view.get()) else { continue };
+            let (Some(orders), Some(view)) = (orders.borrow_and_update().clone(), self.view.get()) else { continue };
             let own = Arc::clone(&view.borrow().identity);
             let is_restored = view.borrow().epoch != ClusterEpoch::default();
             let mut work = Arc::clone(&self.work).lock_owned().await;
@@ -109,26 +94,6 @@ impl VolumeMover {
                 client.report_volume_move(report.clone()).await?;
             }
             (is_busy, sent) = (!is_clean || !reports.is_empty(), reports);
-        }
-    }
-
-    /// Tells the manager the sizes and the containers of the named volumes.
-    async fn answer(&self, mut client: VolumeAgentClient<Channel>, question: u64) {
-        let (volumes, containers) = (self.containers.volumes().clone(), self.containers.clone());
-        let measure = move || {
-            let named = volumes.list().into_iter().filter(|volume| !volume.labels.contains_key(ANONYMOUS));
-            let usages = named.map(|volume| {
-                // A mount is not measured, because its server may hang.
-                let size_bytes = volume.options.is_empty().then(|| volumes.size_bytes(&volume.name).ok()).flatten();
-                let users = volume.users.iter().filter_map(|id| containers.get(id).ok());
-                let containers = users.filter(|user| !is_task(user)).map(|user| user.name).collect();
-                (volume.name, pb::NodeVolumeUsage { size_bytes, containers })
-            });
-            usages.collect()
-        };
-        let volumes = spawn_blocking(measure).await.unwrap_or_default();
-        if let Err(status) = client.report_volume_usage(pb::VolumeUsageReport { question, volumes }).await {
-            tracing::debug!(%status, "the manager does not accept the sizes of the volumes");
         }
     }
 }

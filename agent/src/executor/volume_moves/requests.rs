@@ -1,4 +1,5 @@
-//! Finds, removes and restores volumes at the request of the leader.
+//! Measures, finds, removes and restores volumes at the request of the leader.
+#![expect(clippy::missing_errors_doc, reason = "each error is a sentence for the user")]
 
 use std::time::Duration;
 
@@ -6,11 +7,9 @@ use skep_engine::container::{ContainerState, Containers, RemoveRequest};
 use skep_engine::volume::{ANONYMOUS, Volume, VolumeError, Volumes};
 use skep_proto::chain::chain;
 use skep_proto::model::stack::stack_of;
-use skep_proto::pb::volume_agent_client::VolumeAgentClient;
-use skep_proto::pb::{self, VolumeAction};
+use skep_proto::pb;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use tonic::transport::Channel;
 
 use super::orders::is_task;
 
@@ -19,26 +18,30 @@ use super::orders::is_task;
 const TRIES_MAX: usize = 40;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Carries out a request, and answers it.
-pub(super) async fn serve(containers: &Containers, mut client: VolumeAgentClient<Channel>, request: pb::VolumeRequest) {
-    let result = match request.action.try_into() {
-        Ok(VolumeAction::Find) => Ok(find(containers.volumes(), &request)),
-        Ok(VolumeAction::Remove) => remove(containers, &request).await.map(|()| Vec::new()),
-        Ok(VolumeAction::Restore) => restore(containers.volumes(), &request).await.map(|()| Vec::new()),
-        Err(_) => Err("the node does not know this request; upgrade it".to_owned()),
+/// Returns the sizes and the containers of the named volumes.
+pub async fn measure(containers: Containers) -> pb::VolumeUsageReport {
+    let volumes = containers.volumes().clone();
+    let measure = move |volumes: &Volumes| {
+        let named = volumes.list().into_iter().filter(|volume| !volume.labels.contains_key(ANONYMOUS));
+        let usages = named.map(|volume| {
+            // A mount is not measured, because its server may hang.
+            let size_bytes = volume.options.is_empty().then(|| volumes.size_bytes(&volume.name).ok()).flatten();
+            let users = volume.users.iter().filter_map(|id| containers.get(id).ok());
+            let containers = users.filter(|user| !is_task(user)).map(|user| user.name).collect();
+            (volume.name, pb::NodeVolumeUsage { size_bytes, containers })
+        });
+        pb::VolumeUsageReport { volumes: usages.collect() }
     };
-    let (number, error) = (request.number, result.clone().err().unwrap_or_default());
-    let answer = pb::VolumeAnswer { number, error, volumes: result.unwrap_or_default() };
-    if let Err(status) = client.answer_volume_request(answer).await {
-        tracing::debug!(%status, "the manager does not accept the answer about a volume");
-    }
+    blocking(&volumes, measure).await
 }
 
 fn stack(volume: &Volume) -> &str {
     stack_of(&volume.labels).unwrap_or_default()
 }
 
-fn find(volumes: &Volumes, request: &pb::VolumeRequest) -> Vec<pb::FoundVolume> {
+/// Returns the volumes that match a request.
+#[must_use]
+pub fn find(volumes: &Volumes, request: &pb::VolumeRequest) -> Vec<pb::FoundVolume> {
     let fits = |wanted: &str, found: &str| wanted.is_empty() || wanted == found;
     let all = volumes.list();
     let found = all.iter().filter(|it| fits(&request.volume, &it.name) && fits(&request.stack, stack(it)));
@@ -62,7 +65,8 @@ fn requested(volumes: &Volumes, request: &pb::VolumeRequest) -> Result<Volume, S
     volume.ok_or_else(|| "it was removed or replaced meanwhile".to_owned())
 }
 
-async fn restore(volumes: &Volumes, request: &pb::VolumeRequest) -> Result<(), String> {
+/// Makes the old copy of a moved volume current again.
+pub async fn restore(volumes: &Volumes, request: &pb::VolumeRequest) -> Result<(), String> {
     let volume = requested(volumes, request)?;
     if !volume.is_old() {
         return Err("it is not the old copy of a moved volume".to_owned());
@@ -70,7 +74,8 @@ async fn restore(volumes: &Volumes, request: &pb::VolumeRequest) -> Result<(), S
     blocking(volumes, move |volumes| volumes.restore(&volume.name)).await.map_err(|error| failure(&error))
 }
 
-async fn remove(containers: &Containers, request: &pb::VolumeRequest) -> Result<(), String> {
+/// Removes a volume, and the ended tasks that have it.
+pub async fn remove(containers: &Containers, request: &pb::VolumeRequest) -> Result<(), String> {
     let mut volume = requested(containers.volumes(), request)?;
     let mut tries = 1;
     loop {

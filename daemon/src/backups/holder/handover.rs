@@ -64,7 +64,7 @@ fn content_id(name: &str) -> Option<ContentId> {
 }
 
 impl Holder {
-    pub(super) async fn hand_over_regularly(self: &Arc<Self>) {
+    pub(crate) async fn hand_over_regularly(self: &Arc<Self>) {
         loop {
             let dir = self.dir.clone();
             let paths = blocking(move || {

@@ -21,15 +21,14 @@ use std::time::Duration;
 
 use prost::Message;
 use skep_agent::AgentView;
+use skep_agent::executor::Sessions;
 use skep_agent::identity::Identity;
 use skep_backup::FolderStorage;
 use skep_proto::pb::BackupTarget;
 use skep_proto::pb::backup_holders_client::BackupHoldersClient;
-use tokio::sync::{Mutex, RwLock, watch};
+use tokio::sync::{Mutex, RwLock, Semaphore, watch};
 use tonic::Status;
 use tonic::transport::Channel;
-
-use super::targets::Sessions;
 
 /// The folder of the repositories in the data directory.
 const HELD_DIR: &str = "backups";
@@ -53,6 +52,7 @@ pub(crate) struct Holder {
     port: Mutex<()>,
     /// Keeps calls away from a repository that is being deleted.
     removal: RwLock<()>,
+    links: Semaphore,
 }
 
 impl Holder {
@@ -63,6 +63,7 @@ impl Holder {
             sessions,
             port: Mutex::default(),
             removal: RwLock::default(),
+            links: Semaphore::new(server::LINKS_MAX),
         })
     }
 
@@ -70,11 +71,6 @@ impl Holder {
     pub(crate) fn has_volumes(data_dir: &Path, prefix: String) -> bool {
         let volumes = BackupTarget { prefix, ..Default::default() }.repository_path("");
         data_dir.join(HELD_DIR).join(volumes).read_dir().is_ok_and(|mut all| all.next().is_some())
-    }
-
-    /// Serves other nodes until the future is dropped.
-    pub(crate) async fn run(self: Arc<Self>) {
-        tokio::join!(self.follow_orders(), self.hand_over_regularly());
     }
 
     fn folder(&self) -> FolderStorage {

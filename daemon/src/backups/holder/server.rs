@@ -3,10 +3,9 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
-use futures_util::TryStreamExt;
 use nix::sys::statvfs::statvfs;
 use skep_agent::executor::peer::secure_as_source;
 use skep_backup::{ContentId, RepoErrorKind, Storage, TARGET_MARKER, is_object_name};
@@ -15,17 +14,13 @@ use skep_proto::model::backup::HOLDER_FULL;
 use skep_proto::pb::{self, HolderRight, TargetMethod};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::time::{sleep, timeout};
-use tonic::Status;
+use tokio::time::timeout;
 
 use super::{CONNECT_TIME_MAX, Holder, LINK_AGE_MAX, blocking_socket, receive, send};
 use crate::backups::{RepoResult, blocking, refused};
 
 /// Maximum number of open connections. Further orders wait.
-const LINKS_MAX: usize = 32;
-
-/// Delay before the stream of orders is opened again.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+pub(super) const LINKS_MAX: usize = 32;
 
 /// Backups leave this share of the disk to the applications, up to a size.
 const RESERVE_PERCENT: u64 = 15;
@@ -53,29 +48,15 @@ fn is_allowed(order: &pb::HolderOrder, call: &pb::HolderCall) -> bool {
 }
 
 impl Holder {
-    pub(super) async fn follow_orders(self: &Arc<Self>) {
-        let mut sessions = self.sessions.clone();
-        loop {
-            sessions.mark_unchanged();
-            let following = async {
-                drop(self.follow().await);
-                sleep(RETRY_DELAY).await;
-            };
-            tokio::select! {
-                () = following => {}
-                Ok(()) = sessions.changed() => {}
+    /// Begins to serve a client. It gives up after a few seconds, so an order waits no longer for its turn.
+    pub(crate) fn take(self: &Arc<Self>, order: pb::HolderOrder) {
+        let holder = Arc::clone(self);
+        tokio::spawn(async move {
+            if let Ok(_turn) = timeout(CONNECT_TIME_MAX, holder.links.acquire()).await {
+                let error = Arc::clone(&holder).serve(order).await.err();
+                tracing::debug!(?error, "the connection for a backup has ended");
             }
-        }
-    }
-
-    async fn follow(self: &Arc<Self>) -> Result<(), Status> {
-        let orders = self.leader()?.watch_holder_orders(pb::WatchHolderOrdersRequest {}).await?.into_inner();
-        let serving = orders.try_for_each_concurrent(LINKS_MAX, |order| async move {
-            let error = Arc::clone(self).serve(order).await.err();
-            tracing::debug!(?error, "the connection for a backup has ended");
-            Ok(())
         });
-        serving.await
     }
 
     async fn serve(self: Arc<Self>, order: pb::HolderOrder) -> io::Result<()> {

@@ -9,11 +9,11 @@ use skep_proto::pb;
 use tokio::time::sleep;
 use tonic::{Response, Status};
 
-use super::{AccessService, Parts, Replies, new_offer, relayed};
+use super::{AccessService, Parts, Replies, relayed, to_node};
 use crate::access::AccessError;
 use crate::access::images::{CopyLimits, permit, permit_spare, sources};
 use crate::access::one_off::next_task;
-use crate::limits::IMAGE_COPY_TIME_MAX;
+use crate::limits::{IMAGE_COPY_TIME_MAX, TUNNEL_ACCEPT_TIME_MAX};
 use crate::policy::uses_digest;
 use crate::sys;
 
@@ -61,13 +61,16 @@ impl AccessService {
         self.copies.lock().admit(node, sys::now())?;
         let start = from_receiver.message().await?.and_then(|part| part.copy).ok_or(AccessError::NoStart)?;
         let source = NodeId::from_bytes(&start.source).map_err(AccessError::Id)?;
-        let image = start.image.ok_or(AccessError::NoStart)?;
+        let image = start.image.clone().ok_or(AccessError::NoStart)?;
         let task = self.task_with_image(node, &image)?.id;
         self.copies.lock().begin(node)?;
         let running = RunningCopy(Arc::clone(&self.copies), node);
         tracing::info!(digest = %image.digest, task.id = %task, node.id = %node, source.id = %source, "a node asks another node for an image");
-        let offer = pb::TunnelOffer { user: self.hostname(node), image_digest: image.digest, ..new_offer() };
-        let from_source = self.connect(source, offer, from_receiver.boxed()).await?;
+        let parts = to_node(pb::TunnelPart { copy: Some(start), ..Default::default() }, from_receiver);
+        let asking = self.links.ask(source, TUNNEL_ACCEPT_TIME_MAX, |mut it| async move { it.send_image(parts).await });
+        // The receiver tries the next node only after this kind of error.
+        let from_source =
+            asking.await.map_err(|failure| Status::unavailable(self.unreached(source, failure).to_string()))?;
         let parts = relayed(from_source.take_until(sleep(IMAGE_COPY_TIME_MAX)), &self.stop).inspect(move |_| {
             let _held = &running;
         });

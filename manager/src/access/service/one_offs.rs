@@ -7,18 +7,16 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use skep_proto::model::network::overlays;
 use skep_proto::model::one_off::of_attachment;
-use skep_proto::model::text::REASON_BYTES_MAX;
 use skep_proto::model::{AttachedContainer, NodeId, TaskId};
 use skep_proto::pb;
-use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::{AccessService, Replies, new_offer, relayed};
+use super::{AccessService, Replies};
 use crate::access::AccessError;
 use crate::access::one_off::{OneOffError, order, place};
 use crate::access::rules::OwnTask;
+use crate::net::NodeFailure;
 use crate::store::OneOff;
 use crate::sys;
 
@@ -38,17 +36,17 @@ impl AccessService {
         let awake = self.store.wake_stack_of(service).await;
         let one_off = self.plan_one_off(&request, user)?;
         let entry = self.store.add_one_off(one_off.clone());
-        let (lease, to_node) = mpsc::channel(1);
-        let offer = pb::TunnelOffer { one_off: Some(Box::new(order(&one_off, request))), ..new_offer() };
-        let from_node = self.connect(one_off.node, offer, ReceiverStream::new(to_node).boxed()).await?;
-        let mut from_node = relayed(from_node, &self.stop);
-        if let Some(reason) = read_refusal(&mut from_node).await? {
-            return Err(OneOffError::Node { node: self.hostname(one_off.node), reason }.into());
-        }
+        let (node, order) = (one_off.node, order(&one_off, request));
+        // The node may have to pull the image.
+        let asking = self.links.ask(node, Duration::MAX, |mut it| async move { it.hold_one_off(order).await });
+        let mut from_node = asking.await.map_err(|failure| match failure {
+            NodeFailure::Refused(reason) => Status::from(OneOffError::Node { node: self.hostname(node), reason }),
+            failure => self.unreached(node, failure).into(),
+        })?;
         let target = pb::TunnelTarget { task: one_off.id.to_bytes() };
         let store = self.store.clone();
         let holding = async move {
-            let _held = (permit, entry, lease, awake);
+            let _held = (permit, entry, awake);
             while timeout(CHECK_INTERVAL, from_node.next()).await.is_err() {
                 if store.read().service(one_off.service.id).is_none_or(|service| service.removing) {
                     return Err(OneOffError::Removed(one_off.service.spec.name.to_string()).into());
@@ -81,17 +79,4 @@ impl AccessService {
         let uses = |one_off: &OneOff| overlays(&one_off.service.spec.task.networks).any(|id| id == wanted.network);
         self.store.one_off_on(node, task).filter(uses).map(drop).ok_or(AccessError::NotOnNode { task })
     }
-}
-
-/// Reads the answer of a node. Returns `None` if it has created the container.
-async fn read_refusal(from_node: &mut Replies<pb::TunnelPart>) -> Result<Option<String>, Status> {
-    let mut line = Vec::new();
-    while !line.ends_with(b"\n") && line.len() < REASON_BYTES_MAX {
-        let part = from_node.next().await.ok_or(AccessError::Broken)??;
-        if part.end {
-            return Ok(Some("it has not answered".to_owned()));
-        }
-        line.extend(part.data);
-    }
-    Ok((line != b"\n").then(|| String::from_utf8_lossy(&line).trim_end().to_owned()))
 }

@@ -1,10 +1,11 @@
 //! The Control service: its data and the list of its RPCs.
 
+use crate::history::HistoryService;
 use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt, stream};
-use skep_proto::model::{NodeId, ServiceId, TaskId};
+use skep_proto::model::NodeId;
 use skep_proto::pb;
 use skep_proto::pb::control_server::Control;
 use tokio::sync::{Semaphore, watch};
@@ -28,26 +29,11 @@ pub(super) const TRIES_MAX: u32 = 8;
 /// many takes less than a millisecond.
 pub(super) const PAGE_MAX: usize = 256;
 
-/// Selects the tasks whose logs a user wants to read. Also holds the options of the request.
-#[derive(Clone, Debug)]
-pub struct LogSelection {
-    /// Services whose tasks are included.
-    pub services: Vec<ServiceId>,
-    /// Additional tasks that the user selected individually.
-    pub tasks: Vec<TaskId>,
-    /// The options of the request.
-    pub options: pb::LogOptions,
-}
-
-/// Function that reads logs. The log broker provides the function, so that the API does not depend
-/// on the broker.
-pub type ReadLogs = Arc<dyn Fn(LogSelection) -> Result<ReplyStream<pb::ServiceLogsReply>, Status> + Send + Sync>;
-
 /// The Control service.
 #[derive(Clone)]
 pub struct ControlService {
     store: Store,
-    logs: ReadLogs,
+    history: HistoryService,
     /// The node id of this manager.
     own: NodeId,
     peers: PeerStatus,
@@ -83,10 +69,10 @@ impl ControlService {
     /// Creates the service. The service relies on the listener to identify the caller of each
     /// request.
     #[must_use]
-    pub fn new(store: Store, logs: ReadLogs, own: NodeId, peers: PeerStatus) -> Self {
+    pub(crate) fn new(store: Store, history: HistoryService, own: NodeId, peers: PeerStatus) -> Self {
         Self {
             store,
-            logs,
+            history,
             own,
             peers,
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
@@ -257,7 +243,7 @@ impl Control for ControlService {
     async fn service_logs(&self, request: Request<pb::ServiceLogsRequest>) -> RpcResult<Self::ServiceLogsStream> {
         let warning = request.get_ref().options.and_then(defaults::log_warning);
         let first = stream::iter(warning.map(|warning| Ok(pb::ServiceLogsReply { warning, ..Default::default() })));
-        let lines = (self.logs)(task::select_logs(&self.store, self.authorize(request)?)?)?;
+        let lines = self.history.read_logs(task::select_logs(&self.store, self.authorize(request)?)?)?;
         Ok(Response::new(with_heartbeat(Box::pin(first.chain(lines)), |_| pb::ServiceLogsReply::default())))
     }
 

@@ -20,5 +20,5 @@ mod stack;
 mod task;
 mod verdict;
 
-pub use control::{ControlService, LogSelection, PeerStatus, ReadLogs, ReplyStream};
+pub use control::{ControlService, PeerStatus};
 pub use notify::post_message;

@@ -1,5 +1,6 @@
 //! RPCs for tasks and logs.
 
+use crate::history::LogSelection;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -7,7 +8,7 @@ use skep_common::label::has_label;
 use skep_proto::model::{NodeId, Service, ServiceId, Task, TaskId, TaskState};
 use skep_proto::pb;
 
-use super::control::{LogSelection, PAGE_MAX, ReplyStream, stream_entries};
+use super::control::{PAGE_MAX, ReplyStream, stream_entries};
 use crate::api::service_progress::placement_reason;
 use crate::api::single_writer::wait_reason;
 use crate::api::{ApiError, lookup, rollout};

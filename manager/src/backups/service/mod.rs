@@ -12,6 +12,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
+pub(crate) use self::holders::HolderService;
 pub(crate) use self::removal::snapshot_before_removal;
 use super::SnapshotError;
 use crate::store::run::TargetAccess;
@@ -30,13 +31,12 @@ pub(crate) struct BackupService {
     stop: CancellationToken,
     /// Held from the check of a change of targets to its proposal, so that two requests cannot both pass.
     claiming: Arc<tokio::sync::Mutex<()>>,
-    holders: holders::HolderQueues,
 }
 
 impl BackupService {
     /// Creates the services. Their streams end when `stop` is cancelled.
     pub(crate) fn new(store: Store, stop: CancellationToken) -> Self {
-        Self { store, stop, claiming: Arc::default(), holders: Arc::default() }
+        Self { store, stop, claiming: Arc::default() }
     }
 
     fn access(&self) -> Result<Arc<dyn TargetAccess>, Status> {

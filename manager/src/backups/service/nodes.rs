@@ -1,40 +1,15 @@
-//! Gives each node its jobs, and the keys and permits that they need.
+//! Hears the reports on backup jobs, and gives the keys and permits that they need.
 
-use futures_util::StreamExt;
-use futures_util::stream::{self, BoxStream};
 use skep_proto::model::NodeId;
 use skep_proto::pb::backup_agent_server::BackupAgent;
 use skep_proto::pb::{self, TargetMethod};
 use tonic::{Request, Response, Status};
 
 use super::{BackupService, RpcResult, snapshot_before_removal};
-use crate::backups::damage::{after_report, for_node};
+use crate::backups::damage::after_report;
 use crate::backups::{SnapshotError, may_use, own_storage, safety, targets};
 use crate::caller::Caller;
-use crate::store::{Store, Watch};
 use crate::sys;
-
-/// The stream of the jobs of one node.
-struct JobStream {
-    store: Store,
-    node: NodeId,
-    changes: Watch,
-    sent: Option<pb::BackupJobs>,
-}
-
-impl JobStream {
-    /// Waits for the next message. Returns `None` if the node was removed.
-    async fn next(&mut self) -> Option<pb::BackupJobs> {
-        loop {
-            self.changes.changed().await;
-            let state = self.store.read();
-            let jobs = state.backup_jobs_on(state.node(self.node)?.id).map(|job| for_node(&state, job)).collect();
-            if self.sent.replace(pb::BackupJobs { jobs }) != self.sent {
-                return self.sent.clone();
-            }
-        }
-    }
-}
 
 impl BackupService {
     pub(super) fn calling_node<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
@@ -60,20 +35,6 @@ impl BackupService {
 
 #[tonic::async_trait]
 impl BackupAgent for BackupService {
-    type WatchBackupJobsStream = BoxStream<'static, Result<pb::BackupJobs, Status>>;
-
-    async fn watch_backup_jobs(
-        &self,
-        request: Request<pb::WatchBackupJobsRequest>,
-    ) -> RpcResult<Self::WatchBackupJobsStream> {
-        let node = self.calling_node(&request)?;
-        // A former leader may not know a restore, and the node would then discard its copy.
-        self.store.barrier().await.map_err(SnapshotError::Write)?;
-        let jobs = JobStream { store: self.store.clone(), node, changes: self.store.watch_node(node), sent: None };
-        let messages = stream::unfold(jobs, |mut jobs| async { Some((Ok(jobs.next().await?), jobs)) });
-        Ok(Response::new(messages.take_until(self.stop.clone().cancelled_owned()).boxed()))
-    }
-
     async fn report_backup_job(&self, request: Request<pb::BackupJobReport>) -> RpcResult<pb::BackupReportReply> {
         let node = self.calling_node(&request)?;
         let report = request.into_inner();

@@ -1,7 +1,8 @@
 //! Tests the damage that restores meet.
 
 use super::*;
-use crate::backups::damage::{after_report, for_node};
+use crate::backups::damage::after_report;
+use crate::policy::job_for_node;
 
 /// Returns a running restore of both volumes.
 fn restoring() -> (World, pb::BackupJob) {
@@ -20,11 +21,11 @@ fn incomplete_copy_replaces_only_the_data_of_a_lost_node() {
     let job = pb::BackupJob { node: node_id(2).to_bytes(), ..job };
     for (state, expected) in [(NodeState::Ready, false), (NodeState::Unknown, false), (NodeState::Down, true)] {
         world.set_node_state(1, state);
-        assert_eq!(for_node(&world.state, &job).volumes[0].accepts_loss, expected, "{state:?}");
+        assert_eq!(job_for_node(&world.state, &job).volumes[0].accepts_loss, expected, "{state:?}");
     }
     // No slot has a claim on these files.
     report_volume(&mut world, 2, "db", 9);
-    assert!(!for_node(&world.state, &job).volumes[0].accepts_loss);
+    assert!(!job_for_node(&world.state, &job).volumes[0].accepts_loss);
 }
 
 #[test]

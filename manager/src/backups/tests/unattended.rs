@@ -6,9 +6,9 @@ use skep_proto::model::{Availability, DAEMON_LOST, Moment, OnDisconnect, Seed, T
 use super::undo::save;
 use super::*;
 use crate::backups::recovery::{LostNode, RecoveryDraft};
+use crate::backups::recovery_notes;
 use crate::backups::removal::cancellation;
 use crate::backups::unattended::{Decision, Hold, lost_stacks};
-use crate::backups::{damage, recovery_notes};
 use crate::requests::FreeDisks;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -154,7 +154,7 @@ fn no_restore_of_a_stack_installs_before_all_copies_are_whole() {
     let mut shop = Shop::due();
     shop.start(|_| {}).unwrap();
     let [first, second] = shop.restores().try_into().unwrap();
-    assert!(!damage::for_node(&shop.world.state, &first).volumes[0].accepts_loss);
+    assert!(!crate::policy::job_for_node(&shop.world.state, &first).volumes[0].accepts_loss);
     finish(&mut shop.world, first);
     assert!(shop.restores().iter().all(|it| it.phase() < pb::BackupJobPhase::Installing));
     let notes = recovery_notes::of_jobs(&shop.world.state, |_| 0, shop.world.now);

@@ -1,7 +1,6 @@
 //! The calls of the service `History`.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
 use futures_util::StreamExt;
@@ -11,15 +10,18 @@ use skep_proto::model::history::{MINUTE_MS, MS_NS, TAIL_MAX, time_text};
 use skep_proto::pb::history_server::History;
 use skep_proto::pb::{self, DiaryKind, HistoryTopic};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use super::lines::LineMerge;
-use super::nodes::{AnswerNotes, AskNode};
+use super::nodes::AnswerNotes;
 use crate::caller::Caller;
 use crate::guard::UserCall;
 use crate::history::HistoryError;
 use crate::history::selection::HistoryPlan;
 use crate::history::timeline::MergedDiary;
+use crate::limits::LOG_READERS_MAX;
+use crate::net::NodeLinks;
 use crate::store::Store;
 use crate::sys;
 
@@ -33,17 +35,13 @@ type Pages = BoxStream<'static, Result<pb::HistoryPage, Status>>;
 type Query = Request<pb::HistoryQuery>;
 
 /// Answers questions about the past.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct HistoryService {
     pub(super) store: Store,
-    pub(super) ask_node: AskNode,
+    pub(super) links: NodeLinks,
+    pub(super) stop: CancellationToken,
     permits: Arc<Semaphore>,
-}
-
-impl fmt::Debug for HistoryService {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("HistoryService")
-    }
+    pub(super) log_permits: Arc<Semaphore>,
 }
 
 /// Returns a page with the warnings, and then the other pages.
@@ -52,8 +50,9 @@ fn reply(notes: AnswerNotes, pages: impl Iterator<Item = pb::HistoryPage>) -> Re
 }
 
 impl HistoryService {
-    pub(crate) fn new(store: Store, ask_node: AskNode) -> Self {
-        Self { store, ask_node, permits: Arc::new(Semaphore::new(CALLS_MAX)) }
+    pub(crate) fn new(store: Store, links: NodeLinks, stop: CancellationToken) -> Self {
+        let [permits, log_permits] = [CALLS_MAX, LOG_READERS_MAX].map(|count| Arc::new(Semaphore::new(count)));
+        Self { store, links, stop, permits, log_permits }
     }
 
     fn plan(&self, request: &Query, topic: HistoryTopic) -> Result<(HistoryPlan, OwnedSemaphorePermit), Status> {
@@ -153,8 +152,8 @@ impl History for HistoryService {
             plan.question.revision =
                 Some(tasks.ok_or_else(|| HistoryError::Revision { stack: stack.into(), number: query.revision })?);
         }
-        let answers = self.ask(&plan.question, |node| plan.asks(node)).await;
-        let merge = LineMerge::open(plan, AnswerNotes::default(), answers).await;
+        let answers = self.ask(&plan.question, |node| plan.asks(node));
+        let merge = LineMerge::open(plan, answers).await;
         let pages = stream::try_unfold((merge, permit), |(mut merge, permit)| async move {
             Ok::<_, Status>(merge.next_page().await?.map(|page| (page, (merge, permit))))
         });

@@ -4,15 +4,16 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
 use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use skep_proto::model::history::{NewestLines, PAGE_BYTES};
 use skep_proto::pb;
 
-use super::nodes::{AnswerNotes, NodeAnswer, ReceivedMessage};
+use super::nodes::{AnswerNotes, NodeAnswer, NodeMessage, NodeMessages};
 use crate::history::HistoryError;
 use crate::history::selection::HistoryPlan;
 
 /// The lines of further containers of one node are dropped.
-const SOURCES_MAX: usize = 1 << 20;
+pub(super) const SOURCES_MAX: usize = 1 << 20;
 
 /// A source of a node, and its number in the reply.
 enum SourceState {
@@ -27,7 +28,7 @@ struct NodeLines {
     lines: VecDeque<pb::PastLine>,
 }
 
-/// The state of one call of `ListPastLines`.
+/// The state of one call of `ListPastLines` or `ServiceLogs`.
 pub(super) struct LineMerge {
     plan: HistoryPlan,
     notes: AnswerNotes,
@@ -41,13 +42,14 @@ pub(super) struct LineMerge {
 
 impl LineMerge {
     /// Reads the first message of each node, which tells whether it can answer.
-    pub(super) async fn open(plan: HistoryPlan, notes: AnswerNotes, mut answers: Vec<NodeAnswer>) -> Self {
+    pub(super) async fn open(plan: HistoryPlan, mut answers: Vec<NodeAnswer>) -> Self {
         let first = join_all(answers.iter_mut().map(NodeAnswer::receive)).await;
-        let nodes = answers.into_iter().map(|answer| NodeLines { answer, sources: Vec::new(), lines: VecDeque::new() });
-        let mut merge =
-            Self { plan, notes, nodes: nodes.collect(), heads: BinaryHeap::new(), sources_sent: 0, tail: None };
-        for (place, message) in first.into_iter().enumerate() {
-            merge.take(place, message);
+        let mut notes = AnswerNotes::default();
+        notes.is_about_logs = plan.question.topic() == pb::HistoryTopic::OwnLogs;
+        let mut merge = Self { plan, notes, nodes: Vec::new(), heads: BinaryHeap::new(), sources_sent: 0, tail: None };
+        for (answer, message) in answers.into_iter().zip(first) {
+            let place = merge.add(answer);
+            message.into_iter().for_each(|message| merge.take(place, message));
         }
         for place in 0..merge.nodes.len() {
             merge.refill(place).await;
@@ -55,12 +57,31 @@ impl LineMerge {
         merge
     }
 
-    /// Keeps the lines of a message. Returns false at the end of the node's answer.
-    fn take(&mut self, place: usize, message: ReceivedMessage) -> bool {
+    /// Adds a node, and returns its position.
+    pub(super) fn add(&mut self, answer: NodeAnswer) -> usize {
+        self.nodes.push(NodeLines { answer, sources: Vec::new(), lines: VecDeque::new() });
+        self.nodes.len() - 1
+    }
+
+    /// Returns the further messages of a followed node, for [`Self::pass`].
+    pub(super) fn further(&mut self, place: usize) -> NodeMessages {
+        std::mem::replace(&mut self.nodes[place].answer.messages, stream::empty().boxed())
+    }
+
+    /// Returns the lines of a message at once, without a wait for other nodes.
+    pub(super) fn pass(&mut self, place: usize, message: NodeMessage) -> pb::HistoryPage {
+        self.notes.warnings = 0;
+        self.take(place, message);
+        while let Some(line) = self.pop(place) {
+            self.notes.page.lines.push(line);
+        }
+        std::mem::take(&mut self.notes.page)
+    }
+
+    /// Keeps the lines of a message.
+    fn take(&mut self, place: usize, message: NodeMessage) {
         let node = &mut self.nodes[place];
-        let Some(page) = node.answer.note(message, &mut self.notes).and_then(|answer| answer.page) else {
-            return false;
-        };
+        let page = node.answer.note(message, &mut self.notes).page.unwrap_or_default();
         for source in page.sources.into_iter().take(SOURCES_MAX - node.sources.len()) {
             node.sources.push(match self.plan.question.selects(&source.stack, |it| it.has_source(&source)) {
                 true => SourceState::Unsent(Box::new(pb::LineSource {
@@ -75,22 +96,26 @@ impl LineMerge {
             node.sources.get(line.source as usize).is_some_and(|it| !matches!(it, SourceState::Refused))
         };
         node.lines.extend(page.lines.into_iter().filter(is_shown));
-        true
     }
 
     /// Waits until a node has a line or has ended.
     async fn refill(&mut self, place: usize) {
-        while self.nodes[place].lines.is_empty() {
-            let message = self.nodes[place].answer.receive().await;
-            if !self.take(place, message) {
-                break;
-            }
+        while self.nodes[place].lines.is_empty()
+            && let Some(message) = self.nodes[place].answer.receive().await
+        {
+            self.take(place, message);
         }
         self.heads.extend(self.nodes[place].lines.front().map(|line| Reverse((line.time_ns, place))));
     }
 
     async fn next_line(&mut self) -> Option<pb::PastLine> {
         let Reverse((_, place)) = self.heads.pop()?;
+        let line = self.pop(place);
+        self.refill(place).await;
+        line
+    }
+
+    fn pop(&mut self, place: usize) -> Option<pb::PastLine> {
         let node = &mut self.nodes[place];
         let mut line = node.lines.pop_front()?;
         let state = &mut node.sources[line.source as usize];
@@ -102,7 +127,6 @@ impl LineMerge {
         if let SourceState::Sent(number) = state {
             line.source = *number;
         }
-        self.refill(place).await;
         Some(line)
     }
 

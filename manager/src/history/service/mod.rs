@@ -1,7 +1,10 @@
-//! The gRPC service `History`. `nodes` asks the nodes, `lines` merges their lines, and `calls` has the rest.
+//! The gRPC service `History`. `nodes` asks the nodes, `lines` merges their lines, `logs` makes `ServiceLogs` of
+//! them, and `calls` has the rest.
 
 mod calls;
 mod lines;
+mod logs;
 mod nodes;
 
 pub(crate) use calls::HistoryService;
+pub(crate) use logs::LogSelection;

@@ -1,28 +1,24 @@
 //! Sends a question to nodes, and reads their answers. Each failure becomes a warning that names its node.
 
-use std::sync::Arc;
+use std::future::ready;
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
-use futures_util::StreamExt;
-use futures_util::future::{BoxFuture, join_all};
-use futures_util::stream::BoxStream;
+use futures_util::future::join_all;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt};
 use prost::Message;
 use skep_proto::model::text::shorten;
 use skep_proto::model::{Node, NodeId, NodeState};
 use skep_proto::pb;
-use tokio::time::timeout;
-use tonic::Status;
+use tokio_util::sync::CancellationToken;
 
 use super::HistoryService;
 use crate::history::HistoryError;
 use crate::history::selection::HistoryPlan;
+use crate::net::NodeFailure;
 
-/// A node that sends nothing for this time counts as lost. One that works sends several messages a second.
+/// A node that sends nothing for this time counts as lost.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
-
-/// A larger message ends the answer of its node.
-const MESSAGE_BYTES_MAX: usize = 3 << 20;
 
 /// An answer that is read as a whole ends at this size.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
@@ -31,21 +27,23 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 const WARNINGS_MAX: usize = 100;
 const WARNING_BYTES_MAX: usize = 1_000;
 
-/// The bytes that a node sends through a tunnel.
-pub(crate) type TunnelBytes = BoxStream<'static, Result<pb::TunnelPart, Status>>;
+/// Follows the name of a node whose answer has ended early.
+const BROKEN: &str = "has stopped answering";
 
-/// Offers a node a tunnel with a question. The result is `None` if the node does not accept it.
-pub(crate) type AskNode =
-    Arc<dyn Fn(NodeId, pb::HistoryQuestion) -> BoxFuture<'static, Option<TunnelBytes>> + Send + Sync>;
+/// A message of a node, or the reason why it sends none.
+pub(super) type NodeMessage = Result<pb::HistoryAnswer, String>;
+pub(super) type NodeMessages = BoxStream<'static, NodeMessage>;
 
 /// What the answers of all nodes have said beside their data.
 #[derive(Debug, Default)]
 pub(super) struct AnswerNotes {
     /// The warnings that the caller has not got yet.
     pub page: pb::HistoryPage,
-    warnings: usize,
+    pub warnings: usize,
     /// Why nodes have not answered.
     pub absences: Vec<String>,
+    /// The answers are logs of tasks, and no history.
+    pub is_about_logs: bool,
     found: Vec<u32>,
     refusal: String,
 }
@@ -73,65 +71,38 @@ impl AnswerNotes {
 pub(super) struct NodeAnswer {
     pub id: NodeId,
     pub name: String,
-    /// `Err` has the reason why the node sends nothing. It is empty once the answer has ended.
-    tunnel: Result<TunnelBytes, String>,
-    buffer: BytesMut,
-    received: usize,
+    pub messages: NodeMessages,
+    /// All that existed at the time of the question has arrived, or is missing.
+    is_complete: bool,
 }
 
 impl NodeAnswer {
-    /// `Err` says why the answer has ended early.
-    async fn read(&mut self) -> Result<Option<pb::HistoryAnswer>, String> {
-        let broken = || "has stopped answering".to_owned();
-        let tunnel = match &mut self.tunnel {
-            Ok(tunnel) => tunnel,
-            Err(reason) if reason.is_empty() => return Ok(None),
-            Err(reason) => return Err(reason.clone()),
-        };
-        loop {
-            if let Ok(length) = prost::decode_length_delimiter(&self.buffer[..]) {
-                let start = prost::length_delimiter_len(length);
-                if length > MESSAGE_BYTES_MAX {
-                    return Err(broken());
-                }
-                if self.buffer.len() >= start + length {
-                    self.buffer.advance(start);
-                    return pb::HistoryAnswer::decode(self.buffer.split_to(length)).map(Some).map_err(|_| broken());
-                }
-            }
-            let part =
-                timeout(SILENCE_MAX, tunnel.next()).await.ok().flatten().and_then(Result::ok).ok_or_else(broken)?;
-            self.received += part.data.len();
-            self.buffer.extend_from_slice(&part.data);
-            if (part.end && part.data.is_empty()) || self.buffer.len() > 2 * MESSAGE_BYTES_MAX {
-                return Err(broken());
-            }
-        }
+    pub(super) fn new(node: &Node, messages: NodeMessages) -> Self {
+        Self { id: node.id, name: node.description.hostname.clone(), messages, is_complete: false }
     }
 
-    /// Waits for the next message, without taking note of it.
-    pub(super) async fn receive(&mut self) -> ReceivedMessage {
-        let result = self.read().await;
-        if !result.as_ref().is_ok_and(|message| message.as_ref().is_some_and(|it| !it.is_last)) {
-            self.tunnel = Err(String::new());
+    /// Waits for the next message, without taking note of it. Returns `None` once the answer is complete.
+    pub(super) async fn receive(&mut self) -> Option<NodeMessage> {
+        if self.is_complete {
+            return None;
         }
-        ReceivedMessage(result)
+        let message = self.messages.next().await.unwrap_or(Err(BROKEN.to_owned()));
+        self.is_complete = !message.as_ref().is_ok_and(|it| !it.is_last && it.caught_up_at == 0);
+        Some(message)
     }
 
-    /// Returns the data of a message, and notes the rest. Returns `None` after the last one.
-    pub(super) fn note(&self, message: ReceivedMessage, notes: &mut AnswerNotes) -> Option<pb::HistoryAnswer> {
+    /// Returns the data of a message, and notes the rest.
+    pub(super) fn note(&self, message: NodeMessage, notes: &mut AnswerNotes) -> pb::HistoryAnswer {
         let name = &self.name;
         let mut absent = |reason: &str| {
+            if notes.is_about_logs {
+                return notes
+                    .warn(format!("incomplete logs: node {name} {reason}, so the logs of its tasks are missing"));
+            }
             notes.absences.push(format!("node {name} {reason}"));
             notes.warn(format!("node {name} {reason}, so its history is missing"));
         };
-        let mut answer = match message.0 {
-            Ok(answer) => answer?,
-            Err(reason) => {
-                absent(&reason);
-                return None;
-            }
-        };
+        let mut answer = message.inspect_err(|reason| absent(reason)).unwrap_or_default();
         if !answer.failure.is_empty() {
             absent(&format!("cannot answer ({})", shorten(&answer.failure, WARNING_BYTES_MAX)));
         }
@@ -147,39 +118,45 @@ impl NodeAnswer {
         notes.found.append(&mut answer.found);
         notes.found.sort_unstable();
         notes.found.dedup();
-        Some(answer)
+        answer
     }
 }
 
-/// A message of a node, or the end of its answer.
-pub(super) struct ReceivedMessage(Result<Option<pb::HistoryAnswer>, String>);
+/// Returns the leader's side of a call, which stays open until `finish` is cancelled.
+fn request(question: pb::HistoryQuestion, finish: CancellationToken) -> impl Stream<Item = pb::HistoryQuestion> + Send {
+    stream::once(ready(question)).chain(finish.cancelled_owned().into_stream().filter_map(|()| ready(None)))
+}
 
 impl HistoryService {
+    /// Sends a question to a node. The node follows logs until `finish` is cancelled.
+    pub(super) fn call(&self, node: NodeId, question: pb::HistoryQuestion, finish: &CancellationToken) -> NodeMessages {
+        let (links, finish) = (self.links.clone(), finish.child_token());
+        let request = request(question, finish.clone());
+        let finish = finish.drop_guard();
+        let asking = async move {
+            let asked = links.ask(node, SILENCE_MAX, |mut it| async move { it.read_history(request).await }).await;
+            let messages = tokio_stream::StreamExt::timeout(asked.map_err(|failure| failure.to_string())?, SILENCE_MAX);
+            Ok(messages.map(move |message| {
+                let _held = &finish;
+                message.ok().and_then(Result::ok).ok_or_else(|| BROKEN.to_owned())
+            }))
+        };
+        asking.try_flatten_stream().boxed()
+    }
+
     /// Sends a question to the nodes that meet a condition.
-    pub(super) async fn ask(
-        &self,
-        question: &pb::HistoryQuestion,
-        is_asked: impl Fn(&Node) -> bool,
-    ) -> Vec<NodeAnswer> {
-        let nodes: Vec<_> = self.store.read().nodes().filter(|node| is_asked(node)).cloned().collect();
-        let asking = nodes.into_iter().map(|node| async move {
-            let tunnel = match node.status.state {
-                NodeState::Down => Err("is down"),
-                NodeState::Disconnected => Err("is not connected"),
-                NodeState::Ready | NodeState::Unknown => {
-                    (self.ask_node)(node.id, question.clone()).await.ok_or("does not answer")
-                }
-            };
-            let name = node.description.hostname.clone();
-            NodeAnswer {
-                id: node.id,
-                name,
-                tunnel: tunnel.map_err(str::to_owned),
-                buffer: BytesMut::new(),
-                received: 0,
-            }
-        });
-        join_all(asking).await
+    pub(super) fn ask(&self, question: &pb::HistoryQuestion, is_asked: impl Fn(&Node) -> bool) -> Vec<NodeAnswer> {
+        let messages = |node: &Node| match node.status.state {
+            // The daemon may stay away for minutes.
+            NodeState::Disconnected => stream::iter([Err(NodeFailure::Unconnected.to_string())]).boxed(),
+            _ => self.call(node.id, question.clone(), &self.stop),
+        };
+        self.store
+            .read()
+            .nodes()
+            .filter(|node| is_asked(node))
+            .map(|node| NodeAnswer::new(node, messages(node)))
+            .collect()
     }
 
     /// Asks nodes, and passes each message with the name of its node to `take`.
@@ -190,17 +167,15 @@ impl HistoryService {
         notes: &mut AnswerNotes,
         mut take: impl FnMut(&str, pb::HistoryAnswer),
     ) {
-        let mut nodes = self.ask(question, is_asked).await;
+        let mut nodes = Vec::from_iter(self.ask(question, is_asked).into_iter().map(|node| (node, 0)));
         while !nodes.is_empty() {
-            let messages = join_all(nodes.iter_mut().map(NodeAnswer::receive)).await;
-            let mut messages = messages.into_iter();
-            nodes.retain_mut(|node| {
-                let Some(answer) = messages.next().and_then(|message| node.note(message, notes)) else { return false };
-                take(&node.name, answer);
-                if node.received > ANSWER_BYTES_MAX {
-                    node.tunnel = Err("sends too much".to_owned());
-                }
-                true
+            let mut messages = join_all(nodes.iter_mut().map(|(node, _)| node.receive())).await.into_iter();
+            nodes.retain_mut(|(node, bytes)| {
+                let Some(message) = messages.next().flatten() else { return false };
+                *bytes += message.as_ref().map_or(0, Message::encoded_len);
+                let fits = *bytes <= ANSWER_BYTES_MAX;
+                take(&node.name, node.note(if fits { message } else { Err("sends too much".to_owned()) }, notes));
+                fits
             });
         }
     }
@@ -212,25 +187,18 @@ mod tests {
 
     #[tokio::test]
     async fn answer_that_ends_early_names_its_node() {
-        let message = |is_last| {
-            pb::HistoryAnswer { purged_bytes: 1, is_last, ..Default::default() }.encode_length_delimited_to_vec()
-        };
-        for (bytes, count, warning) in [
-            ([message(false), message(true)].concat(), 2, ""),
-            (message(false), 1, "node n1 has stopped answering"),
+        let message = |is_last| Ok(pb::HistoryAnswer { purged_bytes: 1, is_last, ..Default::default() });
+        for (messages, count, warning) in [
+            (vec![message(false), message(true)], 2, ""),
+            (vec![message(false)], 1, "node n1 has stopped answering"),
             (Vec::new(), 0, "node n1 has stopped answering"),
         ] {
-            let parts = bytes.into_iter().map(|byte| pb::TunnelPart { data: vec![byte], ..Default::default() });
-            let parts = parts.chain([pb::TunnelPart { end: true, ..Default::default() }]).map(Ok);
-            let tunnel = Ok(futures_util::stream::iter(parts).boxed());
-            let mut node =
-                NodeAnswer { id: NodeId::new(1), name: "n1".into(), tunnel, buffer: BytesMut::new(), received: 0 };
+            let messages = stream::iter(messages).boxed();
+            let mut node = NodeAnswer { id: NodeId::new(1), name: "n1".into(), messages, is_complete: false };
             let mut notes = AnswerNotes::default();
             let mut sum = 0;
-            loop {
-                let message = node.receive().await;
-                let Some(answer) = node.note(message, &mut notes) else { break };
-                sum += answer.purged_bytes;
+            while let Some(message) = node.receive().await {
+                sum += node.note(message, &mut notes).purged_bytes;
             }
             let warnings = notes.page.warnings.concat();
             assert!(

@@ -9,9 +9,7 @@ use skep_image_reference::{ImageReference, is_digest};
 use skep_proto::model::image::TOKEN_BUILD_PREFIX;
 use skep_proto::model::{NodeId, NodeRole};
 use skep_proto::pb::cluster_images_server::ClusterImages;
-use skep_proto::pb::image_order::Order;
 use skep_proto::pb::{self, ImageOrigin};
-use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::ImageService;
@@ -19,6 +17,7 @@ use crate::caller::{Caller, CallerStacks};
 use crate::images::meaning::{NameLookup, NamedImage};
 use crate::images::owners::ImageUser;
 use crate::images::{ClusterImageError, records, removal};
+use crate::limits::IMAGE_COPY_TIME_MAX;
 use crate::sys;
 
 /// A search for a name ignores the nodes that have not answered after this time.
@@ -39,8 +38,9 @@ impl ImageService {
     }
 
     async fn find_on(&self, node: NodeId, name: String) -> Option<pb::NodeImage> {
-        let answer = timeout(FIND_TIME_MAX, self.order(node, Order::Find(name))).await.ok()?.ok()?;
-        let image = answer.found.filter(|image| is_digest(&image.id))?;
+        let request = pb::RefRequest { r#ref: name };
+        let asking = self.links.ask(node, FIND_TIME_MAX, |mut it| async move { it.find_image(request).await });
+        let image = asking.await.ok().filter(|image| is_digest(&image.id))?;
         Some(pb::NodeImage { named_at: image.named_at.min(sys::now().0), ..image })
     }
 
@@ -61,7 +61,7 @@ impl ImageService {
             }
             found
         };
-        let mut nodes = self.board.lock().listening();
+        let mut nodes = self.listening();
         nodes.retain(|node| *node != asking);
         let asked = nodes.into_iter().map(|node| async move {
             // Tokens build only on managers.
@@ -112,7 +112,7 @@ impl ImageService {
             image.names.push(name);
         }
         // A worker of a release takes no orders, but its user may have loaded the image there too.
-        let may_have_second = || !owners.is_empty() && self.board.lock().listening().len() < records::COPIES;
+        let may_have_second = || !owners.is_empty() && self.listening().len() < records::COPIES;
         reply.warnings.extend(match self.keep(image, &owners).await {
             Err(error @ ClusterImageError::Copies { .. }) if may_have_second() => {
                 Some(format!("only nodes that have the image can run it, because the swarm has failed to {error}"))
@@ -171,9 +171,11 @@ impl ImageService {
 
     /// Lets the nodes free the blobs of removed images.
     pub(super) async fn sweep(&self, sweep: pb::BlobSweep) {
-        let nodes = self.board.lock().listening();
-        let orders = nodes.into_iter().map(|node| self.order(node, Order::Sweep(sweep.clone())));
-        drop(timeout(SWEEP_TIME_MAX, join_all(orders)).await);
+        let order = |node| {
+            let sweep = sweep.clone();
+            self.links.ask(node, SWEEP_TIME_MAX, |mut it| async move { it.sweep_blobs(sweep).await })
+        };
+        join_all(self.listening().into_iter().map(order)).await;
     }
 
     /// Returns the blobs of an image and nodes that have them. If the cluster lacks them, `owner`
@@ -188,7 +190,9 @@ impl ImageService {
             return Ok(pb::ImageContent { parts, ..Default::default() });
         }
         let owner = owner.ok_or_else(|| ClusterImageError::NotFound { name: digest.to_owned() })?;
-        let parts = records::checked(self.demand(owner, Order::Export(digest.to_owned())).await?.parts)?;
+        let request = pb::RefRequest { r#ref: digest.to_owned() };
+        let asking = self.links.ask(owner, IMAGE_COPY_TIME_MAX, |mut it| async move { it.export_image(request).await });
+        let parts = records::checked(Some(asking.await.map_err(|failure| self.failed_on(owner, failure))?))?;
         let parts = pb::ImageParts { image_id: digest.to_owned(), manifests: vec![parts.digest.clone()], ..parts };
         Ok(pb::ImageContent { parts: Some(parts), holders: vec![owner.to_bytes()], ..Default::default() })
     }
@@ -233,7 +237,7 @@ impl ImageService {
             let parts = pb::ImageParts { blobs: [(wanted.digest, size)].into(), ..Default::default() };
             records::places(&state, parts, &holders, node)
         };
-        self.demand(node, Order::Keep(places)).await.map(drop)
+        self.keep_on(node, places).await.map_err(|failure| self.failed_on(node, failure))
     }
 }
 

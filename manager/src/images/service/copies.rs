@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use skep_proto::model::{NodeId, NodeRole, ObjectId};
 use skep_proto::pb;
-use skep_proto::pb::image_order::Order;
 use tokio::time::{sleep, timeout};
 
 use super::ImageService;
+use super::orders::explain;
 use crate::images::{ClusterImageError, records};
 use crate::sys;
 
@@ -30,7 +30,7 @@ impl ImageService {
     /// Waits a limited time until `node` and enough others accept orders.
     pub(super) async fn until_listening(&self, node: NodeId) {
         let is_ready = || {
-            let listening = self.board.lock().listening();
+            let listening = self.listening();
             listening.contains(&node) && listening.len() >= records::copies_wanted(&self.store.read())
         };
         let waiting = async {
@@ -50,7 +50,7 @@ impl ImageService {
         preferred: &[NodeId],
         copies: &mut ImageCopies,
     ) {
-        let (mut nodes, chance) = (self.board.lock().listening(), sys::random_bits());
+        let (mut nodes, chance) = (self.listening(), sys::random_bits());
         {
             let state = self.store.read();
             nodes.retain(|id| records::is_live(&state, *id) && !copies.holders.contains(id));
@@ -65,9 +65,9 @@ impl ImageService {
                 return;
             }
             let places = records::places(&self.store.read(), parts.clone(), &[sources, &copies.holders].concat(), node);
-            match self.order(node, Order::Keep(places)).await {
-                Ok(_) => {
-                    self.board.lock().confirmed(node).map(|digests| digests.insert(parts.digest.clone()));
+            match self.keep_on(node, places).await.map_err(explain) {
+                Ok(()) => {
+                    self.board.lock().confirmed.insert((node, parts.digest.clone()), sys::now());
                     copies.holders.push(node);
                 }
                 Err(reason) => {

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::ClusterImageError;
+use crate::net::NodeLinks;
 use crate::store::{Change, ProposeError, Refusal, State, Store, Transaction};
 use crate::sys;
 
@@ -19,6 +20,7 @@ use crate::sys;
 #[derive(Clone, Debug)]
 pub struct ImageService {
     store: Store,
+    links: NodeLinks,
     stop: CancellationToken,
     board: Arc<Mutex<orders::OrderBoard>>,
     /// Makes writes wait for each other. Two new images share no object whose version could keep them
@@ -30,10 +32,10 @@ pub struct ImageService {
 const TRIES_MAX: usize = 10;
 
 impl ImageService {
-    /// Creates the services. Their streams end when `stop` is cancelled.
+    /// Creates the services. The repair ends when `stop` is cancelled.
     #[must_use]
-    pub fn new(store: Store, stop: CancellationToken) -> Self {
-        Self { store, stop, board: Arc::default(), writes: Arc::new(tokio::sync::Semaphore::new(1)) }
+    pub fn new(store: Store, links: NodeLinks, stop: CancellationToken) -> Self {
+        Self { store, links, stop, board: Arc::default(), writes: Arc::new(tokio::sync::Semaphore::new(1)) }
     }
 
     /// Stores the changes that `plan` returns in one transaction.

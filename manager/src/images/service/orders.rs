@@ -1,81 +1,37 @@
-//! Sends orders to nodes, and answers their calls.
+//! Lets nodes keep and send blobs, and answers their calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use skep_proto::model::text::shorten;
-use skep_proto::model::{NodeId, TaskId};
+use skep_proto::model::{Moment, NodeId, TaskId};
 use skep_proto::pb;
 use skep_proto::pb::image_agent_server::ImageAgent;
-use skep_proto::pb::image_order::Order;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::ImageService;
 use crate::caller::Caller;
 use crate::images::{ClusterImageError, records, usage};
 use crate::limits::{IMAGE_COPY_TIME_MAX, IMAGE_REQUEST_PRICE};
+use crate::net::NodeFailure;
 use crate::rate_limit::RateLimit;
 use crate::sys;
 
-/// Maximum number of unsent orders for one node. Further orders wait.
-const QUEUE_MAX: usize = 16;
-
-/// The error of a node is shortened to this length.
-const ERROR_BYTES_MAX: usize = 600;
-
-/// The connected nodes and their open orders.
+/// The copies that are under way, and those that nodes have confirmed.
 #[derive(Debug, Default)]
 pub(super) struct OrderBoard {
-    listeners: BTreeMap<NodeId, OrderListener>,
-    open: BTreeMap<(NodeId, u64), OpenOrder>,
-    last_number: u64,
+    /// The blobs that each node may request, while the leader waits for it.
+    kept: Vec<Weak<(NodeId, pb::ImagePlaces)>>,
+    /// The digest of each image whose blobs a node has confirmed, with the time of its last confirmation.
+    pub confirmed: BTreeMap<(NodeId, String), Moment>,
     requests: RateLimit<NodeId>,
     /// The images that nodes are getting, and whose holders are not stored yet.
     arriving: Vec<Weak<pb::ImageParts>>,
 }
 
-#[derive(Debug)]
-struct OrderListener {
-    orders: mpsc::Sender<pb::ImageOrder>,
-    /// The images whose blobs the node has confirmed since it connected.
-    confirmed: BTreeSet<String>,
-}
-
-#[derive(Debug)]
-struct OpenOrder {
-    answer: oneshot::Sender<pb::ImageAnswer>,
-    /// The blobs that the node may request for this order.
-    places: Option<pb::ImagePlaces>,
-}
-
-/// Withdraws an order when its sender stops waiting.
-struct OrderGuard<'a>(&'a ImageService, (NodeId, u64));
-
-impl Drop for OrderGuard<'_> {
-    fn drop(&mut self) {
-        self.0.board.lock().open.remove(&self.1);
-    }
-}
-
 impl OrderBoard {
-    /// Returns the nodes that accept orders.
-    pub(super) fn listening(&mut self) -> Vec<NodeId> {
-        self.listeners.retain(|_, listener| !listener.orders.is_closed());
-        self.listeners.keys().copied().collect()
-    }
-
-    /// Returns the digests that a node has confirmed, or `None` if it accepts no orders.
-    pub(super) fn confirmed(&mut self, node: NodeId) -> Option<&mut BTreeSet<String>> {
-        self.listeners.get_mut(&node).filter(|it| !it.orders.is_closed()).map(|it| &mut it.confirmed)
-    }
-
     /// Keeps all nodes from removing the blobs of an image while the result exists.
     pub(super) fn protect(&mut self, image: &pb::ImageContent) -> Arc<pb::ImageParts> {
         let parts = Arc::new(image.parts.clone().unwrap_or_default());
@@ -83,53 +39,32 @@ impl OrderBoard {
         self.arriving.push(Arc::downgrade(&parts));
         parts
     }
+}
 
-    pub(super) fn forget_confirmations(&mut self) {
-        self.listeners.values_mut().for_each(|listener| listener.confirmed.clear());
-    }
+/// Returns the reason for users.
+pub(super) fn explain(failure: NodeFailure) -> String {
+    if let NodeFailure::Refused(reason) = failure { reason } else { format!("it {failure}") }
 }
 
 impl ImageService {
-    /// Sends an order, and waits for the answer. The error is the reason, for users.
-    pub(super) async fn order(&self, node: NodeId, order: Order) -> Result<pb::ImageAnswer, String> {
-        let (answer, answered) = oneshot::channel();
-        let (orders, number) = {
-            let mut board = self.board.lock();
-            let orders = board.listeners.get(&node).ok_or("it is not connected")?.orders.clone();
-            board.last_number += 1;
-            let (number, places) =
-                (board.last_number, if let Order::Keep(it) = &order { Some(it.clone()) } else { None });
-            board.open.insert((node, number), OpenOrder { answer, places });
-            (orders, number)
-        };
-        let _guard = OrderGuard(self, (node, number));
-        let exchange = async {
-            orders.send(pb::ImageOrder { number, order: Some(order) }).await.ok()?;
-            answered.await.ok()
-        };
-        let answer = tokio::select! {
-            answer = timeout(IMAGE_COPY_TIME_MAX, exchange) => answer.map_err(|_| "it does not answer")?,
-            () = orders.closed() => None,
-            () = self.until_down(node) => None,
-        };
-        let answer = answer.ok_or("it is not connected")?;
-        if answer.error.is_empty() {
-            Ok(answer)
-        } else {
-            Err(shorten(&answer.error, ERROR_BYTES_MAX).replace(char::is_control, " "))
-        }
+    /// Returns the nodes that take calls.
+    pub(super) fn listening(&self) -> Vec<NodeId> {
+        self.links.linked().into_keys().collect()
     }
 
-    /// Like [`Self::order`], with an error that names the node.
-    pub(super) async fn demand(&self, node: NodeId, order: Order) -> Result<pb::ImageAnswer, ClusterImageError> {
-        let answer = self.order(node, order).await;
-        answer.map_err(|reason| ClusterImageError::Node { node: records::hostname(&self.store.read(), node), reason })
+    /// Lets a node get the blobs that it lacks.
+    pub(super) async fn keep_on(&self, node: NodeId, places: pb::ImagePlaces) -> Result<(), NodeFailure> {
+        let permit = Arc::new((node, places.clone()));
+        {
+            let kept = &mut self.board.lock().kept;
+            kept.retain(|permit| permit.strong_count() > 0);
+            kept.push(Arc::downgrade(&permit));
+        }
+        self.links.ask(node, IMAGE_COPY_TIME_MAX, |mut it| async move { it.keep_blobs(places).await }).await.map(drop)
     }
 
-    async fn until_down(&self, node: NodeId) {
-        while records::is_live(&self.store.read(), node) {
-            tokio::time::sleep(Duration::from_millis(250)).await;
-        }
+    pub(super) fn failed_on(&self, node: NodeId, failure: NodeFailure) -> ClusterImageError {
+        ClusterImageError::Node { node: records::hostname(&self.store.read(), node), reason: explain(failure) }
     }
 
     fn calling_node<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
@@ -138,9 +73,12 @@ impl ImageService {
 
     /// Returns the blobs that a claim permits, and their holders.
     fn claimed(&self, node: NodeId, claim: pb::ImageClaim) -> Result<pb::ImagePlaces, ClusterImageError> {
-        if claim.order != 0 {
-            let places = self.board.lock().open.get(&(node, claim.order)).and_then(|order| order.places.clone());
-            return places.ok_or(ClusterImageError::Claim);
+        if claim.task.is_empty() {
+            let is_claimed =
+                |places: &pb::ImagePlaces| places.parts.iter().flat_map(|it| it.blobs.keys()).eq(&claim.blobs);
+            let kept = Vec::from_iter(self.board.lock().kept.iter().filter_map(Weak::upgrade));
+            let found = kept.iter().rfind(|it| it.0 == node && is_claimed(&it.1));
+            return found.map(|it| it.1.clone()).ok_or(ClusterImageError::Claim);
         }
         let state = self.store.read();
         let task = state.task(TaskId::from_bytes(&claim.task)?).filter(|task| task.node == Some(node));
@@ -165,35 +103,17 @@ impl ImageService {
         let address =
             address.map(|(ip, port)| SocketAddr::new(ip, port).to_string()).ok_or(ClusterImageError::Claim)?;
         let blobs = places.parts.unwrap_or_default().blobs.into_keys().collect();
-        let order = Order::Send(pb::BlobDelivery { target: node.to_bytes(), address, blobs });
-        let answer = self.demand(NodeId::from_bytes(&request.source)?, order).await?;
+        let (source, delivery) =
+            (NodeId::from_bytes(&request.source)?, pb::BlobDelivery { target: node.to_bytes(), address, blobs });
+        let asking = self.links.ask(source, IMAGE_COPY_TIME_MAX, |mut it| async move { it.send_blobs(delivery).await });
+        let answer = asking.await.map_err(|failure| self.failed_on(source, failure))?;
         if answer.is_busy { Err(ClusterImageError::Busy) } else { Ok(()) }
     }
 }
 
 #[tonic::async_trait]
 impl ImageAgent for ImageService {
-    type WatchImageOrdersStream = BoxStream<'static, Result<pb::ImageOrder, Status>>;
     type ListKeptImagesStream = BoxStream<'static, Result<pb::ImageParts, Status>>;
-
-    async fn watch_image_orders(
-        &self,
-        request: Request<pb::ImageAgentRequest>,
-    ) -> Result<Response<Self::WatchImageOrdersStream>, Status> {
-        let (node, (orders, queue)) = (self.calling_node(&request)?, mpsc::channel(QUEUE_MAX));
-        let mut board = self.board.lock();
-        board.open.retain(|(other, _), _| *other != node);
-        board.listeners.insert(node, OrderListener { orders, confirmed: BTreeSet::new() });
-        Ok(Response::new(ReceiverStream::new(queue).map(Ok).take_until(self.stop.clone().cancelled_owned()).boxed()))
-    }
-
-    async fn answer_image_order(&self, request: Request<pb::ImageAnswer>) -> Result<Response<pb::ImageDone>, Status> {
-        let (node, answer) = (self.calling_node(&request)?, request.into_inner());
-        if let Some(order) = self.board.lock().open.remove(&(node, answer.number)) {
-            drop(order.answer.send(answer));
-        }
-        Ok(Response::new(pb::ImageDone {}))
-    }
 
     async fn get_image_places(&self, request: Request<pb::ImageClaim>) -> Result<Response<pb::ImagePlaces>, Status> {
         Ok(Response::new(self.claimed(self.calling_node(&request)?, request.into_inner())?))

@@ -57,7 +57,7 @@ impl ImageService {
             let now = sys::now();
             if now.since(reviewed_at) >= REVIEW_PERIOD {
                 reviewed_at = now;
-                self.board.lock().forget_confirmations();
+                self.board.lock().confirmed.clear();
             }
             if now.since(removed_at) >= REMOVAL_PERIOD {
                 removed_at = now;
@@ -92,11 +92,13 @@ impl ImageService {
     /// Returns the images that lack a copy, each with the holders that need not be asked: they have
     /// confirmed it, or their daemon is away for a moment.
     fn lacking(&self) -> Vec<(ObjectId, pb::ImageContent, Vec<NodeId>)> {
-        let state = self.store.read();
-        let (wanted, mut board) = (records::copies_wanted(&state), self.board.lock());
+        let (linked, state) = (self.links.linked(), self.store.read());
+        let (wanted, board) = (records::copies_wanted(&state), self.board.lock());
         let lacking = records::all(&state).filter_map(|(object, image)| {
             let mut holders = records::live_holders(&state, image);
-            holders.retain(|id| board.confirmed(*id).is_none_or(|digests| digests.contains(image.digest())));
+            // A daemon that has restarted may have lost its disk.
+            let confirmed_at = |id| board.confirmed.get(&(id, image.digest().to_owned()));
+            holders.retain(|id| linked.get(id).is_none_or(|opened_at| confirmed_at(*id) >= Some(opened_at)));
             (holders.len() < wanted).then(|| (object.id, image.clone(), holders))
         });
         lacking.collect()

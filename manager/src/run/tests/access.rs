@@ -59,7 +59,7 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
     let (service, method) = path.strip_prefix("/skep.v1.")?.split_once('/')?;
     Some(match (service, method) {
         ("Ca", "GetRoot" | "Join" | "Withdraw") => Some(CallerKind::Anonymous),
-        ("Ca", "Renew") | ("Dispatcher", "Session") | ("LogBroker", "Listen" | "Publish") => Some(CallerKind::Worker),
+        ("Ca", "Renew") | ("Dispatcher", "Session") | ("NodeLinks", "OpenLink") => Some(CallerKind::Worker),
         // These calls concern only the calling node. They accept the worker role, so that a manager
         // that was just demoted can still ask about its membership.
         ("Membership", "Leave" | "Probe" | "GetRaftMembership" | "GetSeat") => Some(CallerKind::Worker),
@@ -71,7 +71,7 @@ fn lowest_caller(path: &str) -> Option<Option<CallerKind>> {
         ("Control" | "Authority" | "Certificates" | "Rights", _) | ("Membership", "Join") => Some(CallerKind::Manager),
         // The manager in this test has no Raft service. The access rights of that service are
         // checked in its own tests.
-        ("Automation" | "Local" | "Raft" | "Rescue", _) => None,
+        ("Automation" | "Local" | "NodeAgent" | "Raft" | "Rescue", _) => None,
         _ => return None,
     })
 }

@@ -1,25 +1,22 @@
 //! Asks nodes to find, remove and restore volumes, and waits for their answers.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use parking_lot::Mutex;
-use skep_proto::model::{NodeId, NodeState};
-use skep_proto::pb::{self, RemovalSnapshot, VolumeAction};
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, timeout};
+use skep_proto::model::NodeId;
+use skep_proto::pb::{self, RemovalSnapshot};
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::VolumeService;
 use crate::backups::snapshot_before_removal;
 use crate::guard::UserCall;
+use crate::net::NodeFailure;
 use crate::store::State;
-use crate::sys;
 use crate::volumes::VolumeRequestError;
-use crate::volumes::removal::{VolumeChange, outside_users, reported_of_stack};
+use crate::volumes::removal::{VolumeAction, VolumeChange, outside_users, reported_of_stack};
 
-/// A call fails if a node has not opened its stream after this time, or has not listed its volumes.
+/// A call fails if a node has not listed its volumes after this time.
 const FIND_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Limits each wait of a change: for the tasks of a removed service, for the node, and for its next
@@ -29,53 +26,14 @@ const CHANGE_TIME_MAX: Duration = Duration::from_secs(20);
 /// Interval at which a waiting call reads the state.
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
-/// Maximum number of requests that wait for the stream of one node. Further calls fail.
-const WAITING_MAX: usize = 64;
-
-const NOT_CONNECTED: &str = "the node is not connected; start its daemon";
-
-/// The ways to the nodes, and the calls that wait for an answer.
-#[derive(Debug, Default)]
-pub(super) struct NodeRequests {
-    streams: Mutex<BTreeMap<NodeId, mpsc::Sender<pb::VolumeRequest>>>,
-    open: Mutex<BTreeMap<(NodeId, u64), oneshot::Sender<pb::VolumeAnswer>>>,
-}
-
-/// The reason why a node has not done what it was asked.
-enum NodeFailure {
-    /// Nothing has changed.
-    Refused(String),
-    /// The node may still act.
-    Silent,
-}
-
-impl NodeRequests {
-    /// Returns the requests for the new stream of a node.
-    pub(super) fn listen(&self, node: NodeId) -> mpsc::Receiver<pb::VolumeRequest> {
-        let (sender, requests) = mpsc::channel(WAITING_MAX);
-        self.streams.lock().insert(node, sender);
-        requests
-    }
-
-    /// Passes an answer to its call, if that still waits.
-    pub(super) fn answer(&self, node: NodeId, answer: pb::VolumeAnswer) {
-        if let Some(call) = self.open.lock().remove(&(node, answer.number)) {
-            drop(call.send(answer));
-        }
-    }
-
-    fn is_connected(&self, node: NodeId) -> bool {
-        self.streams.lock().get(&node).is_some_and(|stream| !stream.is_closed())
-    }
-
-    fn send(&self, node: NodeId, request: pb::VolumeRequest) -> Result<oneshot::Receiver<pb::VolumeAnswer>, &str> {
-        let stream = self.streams.lock().get(&node).cloned().ok_or(NOT_CONNECTED)?;
-        let (number, (call, answer)) = (u64::try_from(sys::random_bits() >> 64).unwrap_or(0), oneshot::channel());
-        let mut open = self.open.lock();
-        open.retain(|_, call| !call.is_closed());
-        open.insert((node, number), call);
-        stream.try_send(pb::VolumeRequest { number, ..request }).map_err(|_| "the node is busy; try again")?;
-        Ok(answer)
+/// Returns the reason for the user.
+fn explain(failure: NodeFailure) -> String {
+    match failure {
+        NodeFailure::Refused(reason) => reason,
+        NodeFailure::Down => "the node is down; start it, or remove it from the swarm".to_owned(),
+        NodeFailure::Unconnected => "the node is not connected; start its daemon".to_owned(),
+        NodeFailure::Silent => "the node does not answer; try again when it is back".to_owned(),
+        NodeFailure::Old(gap) => format!("the node {gap}"),
     }
 }
 
@@ -92,30 +50,10 @@ impl VolumeService {
         true
     }
 
-    async fn ask(&self, node: NodeId, request: pb::VolumeRequest) -> Result<Vec<pb::FoundVolume>, NodeFailure> {
-        let refused = |reason: &str| NodeFailure::Refused(reason.to_owned());
-        let is_down = |state: &State| state.node(node).is_none_or(|it| it.status.state == NodeState::Down);
-        let is_decided = self.until(FIND_TIME_MAX, |state| is_down(state) || self.requests.is_connected(node)).await;
-        if is_down(&self.store.read()) {
-            return Err(refused("the node is down; start it, or remove it from the swarm"));
-        }
-        if !is_decided {
-            return Err(refused(NOT_CONNECTED));
-        }
-        let time = if request.action() == VolumeAction::Find { FIND_TIME_MAX } else { CHANGE_TIME_MAX };
-        match timeout(time, self.requests.send(node, request).map_err(refused)?).await {
-            Ok(Ok(answer)) if answer.error.is_empty() => Ok(answer.volumes),
-            Ok(Ok(answer)) => Err(NodeFailure::Refused(answer.error)),
-            _ => Err(NodeFailure::Silent),
-        }
-    }
-
     async fn find(&self, node: NodeId, volume: &str, stack: &str) -> Result<Vec<pb::FoundVolume>, String> {
         let request = pb::VolumeRequest { volume: volume.to_owned(), stack: stack.to_owned(), ..Default::default() };
-        self.ask(node, request).await.map_err(|failure| match failure {
-            NodeFailure::Refused(reason) => reason,
-            NodeFailure::Silent => "the node does not answer; try again when it is back".to_owned(),
-        })
+        let asking = self.links.ask(node, FIND_TIME_MAX, |mut it| async move { it.find_volumes(request).await });
+        Ok(asking.await.map_err(explain)?.volumes)
     }
 
     /// Asks all nodes for the volumes with the label of a stack.
@@ -180,10 +118,15 @@ impl VolumeService {
         let detail = format!("{action} on node {hostname}{}", if force { ", forced" } else { "" });
         let record = pb::AuditRecord { object, stack: stack.clone(), detail, ..Default::default() };
         call.record_order(record.clone()).await?;
-        let request =
-            pb::VolumeRequest { number: 0, action: change.action.into(), volume: volume.clone(), stack, force };
-        if let Err(failure) = self.ask(node, request).await {
-            let error = if let NodeFailure::Refused(reason) = failure { refused(reason) } else { unconfirmed() };
+        let request = pb::VolumeRequest { volume: volume.clone(), stack, force };
+        let asking = self.links.ask(node, CHANGE_TIME_MAX, |mut it| async move {
+            match change.action {
+                VolumeAction::Remove => it.remove_volume(request).await,
+                VolumeAction::Restore => it.restore_volume(request).await,
+            }
+        });
+        if let Err(failure) = asking.await {
+            let error = if failure == NodeFailure::Silent { unconfirmed() } else { refused(explain(failure)) };
             call.note_failure(pb::AuditRecord { detail: format!("failed to {error}"), ..record });
             return Err(error.into());
         }

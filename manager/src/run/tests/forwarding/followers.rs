@@ -1,13 +1,12 @@
 //! Tests in which users and nodes connect to a follower. The tests use complete managers.
 #![expect(clippy::disallowed_methods, reason = "callers and services of the test run beside it")]
 
-use std::time::Duration;
+use super::super::logs::{FakeNode, caught_up, next};
 
 use skep_proto::model::{NodeId, NodeState};
 use skep_proto::pb;
 use skep_proto::pb::ca_client::CaClient;
 use skep_proto::pb::control_client::ControlClient;
-use skep_proto::pb::log_broker_client::LogBrokerClient;
 use tonic::Code;
 
 use super::super::client::{TIME_LIMIT, signing_request};
@@ -102,14 +101,6 @@ async fn follower_uses_its_renewed_certificate_for_forwarding() {
     assert_eq!(list_nodes_at(&group, 2).await.len(), 2);
 }
 
-/// Answers a log subscription with one line, and keeps the stream open.
-async fn publish(broker: &mut LogBrokerClient<tonic::transport::Channel>, subscription: &pb::LogSubscription) {
-    let line = pb::LogLine { task: subscription.tasks[0].clone(), data: "hello".into(), ..Default::default() };
-    let first = pb::PublishRequest { subscription: subscription.id.clone(), lines: vec![line], ..Default::default() };
-    let more = tokio_stream::StreamExt::chain(tokio_stream::iter([first]), tokio_stream::pending());
-    let _ = broker.publish(more).await;
-}
-
 #[tokio::test]
 async fn container_logs_can_be_read_through_a_follower() {
     let group = TestGroup::new(2).await;
@@ -128,25 +119,16 @@ async fn container_logs_can_be_read_through_a_follower() {
     while let Some(seen) = progress.message().await.unwrap() {
         assert!(!seen.removed);
     }
-    let mut broker = LogBrokerClient::new(channel);
-    let mut listen = broker.listen(pb::ListenRequest {}).await.unwrap().into_inner();
+    let mut node = FakeNode::link(channel);
     let options = Some(pb::LogOptions { follow: true, tail: -1, ..Default::default() });
     let request = pb::ServiceLogsRequest { refs: vec!["web".into()], options };
     let mut reader = control.service_logs(request).await.unwrap().into_inner();
-    let subscription = listen.message().await.unwrap().unwrap();
-    let publishing = tokio::spawn({
-        let (mut broker, subscription) = (broker.clone(), subscription.clone());
-        async move { publish(&mut broker, &subscription).await }
-    });
-    let reply = tokio::time::timeout(TIME_LIMIT, reader.message()).await.unwrap().unwrap().unwrap();
-    assert_eq!(reply.lines[0].data.as_ref(), b"hello");
-    assert!(
-        tokio::time::timeout(Duration::from_millis(200), reader.message()).await.is_err(),
-        "the stream must stay open"
-    );
+    let asked = node.asked().await;
+    asked.send(&[1], caught_up()).await;
+    assert_eq!([next(&mut reader).await, next(&mut reader).await], ["1", "|"]);
+    asked.send(&[2], Default::default()).await;
+    assert_eq!(next(&mut reader).await, "2");
     drop(reader);
-    let close = tokio::time::timeout(TIME_LIMIT, listen.message()).await.unwrap().unwrap().unwrap();
-    assert!(close.close && close.id == subscription.id);
-    publishing.abort();
+    tokio::time::timeout(TIME_LIMIT, asked.out.closed()).await.unwrap();
     agent.abort();
 }

@@ -1,0 +1,28 @@
+//! The calls of the leader that the executor answers. `NodeAgent` in `node.proto` describes them.
+#![expect(clippy::missing_errors_doc, reason = "each error is the reply to the leader")]
+
+use skep_api::tunnel::TunnelParts;
+use skep_proto::pb;
+use tonic::{Status, Streaming};
+
+use super::RuntimeExecutor;
+use crate::executor::cluster_images::ImageExchange;
+use crate::executor::image_copy;
+
+impl RuntimeExecutor {
+    /// Answers `NoteFileChanges`.
+    pub fn note_file_changes(&self, notice: pb::FileChanges) {
+        self.supervisor.manager.note_file_changes(notice);
+    }
+
+    /// Answers `SendImage`.
+    pub async fn send_image(&self, inbound: Streaming<pb::TunnelPart>) -> Result<TunnelParts, Status> {
+        image_copy::send(self.runtime.images().clone(), inbound).await
+    }
+
+    /// Returns the part that answers the calls about the images of the cluster.
+    #[must_use]
+    pub fn exchange(&self) -> &ImageExchange {
+        &self.exchange
+    }
+}
