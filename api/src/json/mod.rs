@@ -8,5 +8,7 @@ pub mod parts;
 pub mod service;
 pub mod spec;
 pub mod task;
+#[cfg(test)]
+mod tests;
 
 pub use self::parts::{base64, id_text, meta_id, number_or_null, or_null, text_or_null, time, without_nulls};
