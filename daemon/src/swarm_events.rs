@@ -9,8 +9,8 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use skep_docker::json::node::{availability_word, role_word, state_word};
-use skep_docker::json::service::update_word;
+use skep_api::json::node::{availability_word, role_word, state_word};
+use skep_api::json::service::update_word;
 use skep_engine::event::{EventKind, Events};
 use skep_manager::store::{ChangedObjects, State, Store, Subscription, Topics};
 use skep_proto::convert::object_kind;

@@ -3,7 +3,8 @@
 //! This crate only translates between Docker's clients and [`skep_engine`]. The engine manages
 //! containers, images, volumes and events, and contains all their logic. This crate has the names,
 //! messages and JSON formats that Docker's clients expect. Calls about the swarm become gRPC calls
-//! to the managers. The `skep` command prints swarm objects in the same JSON format ([`json`]).
+//! to the managers. The `skep` command prints swarm objects in the same JSON format
+//! ([`skep_api::json`]).
 //!
 //! **Input**: a connection that the caller has accepted, on a unix socket or over TLS with client
 //! certificates ([`DockerApi::serve`]). A client can control the whole machine, so the caller must
@@ -40,7 +41,6 @@ mod status;
 mod tests;
 
 pub use call::{ApiConfig, ChannelSource, ClientStream, DockerSession, LimitedClient, RestrictedClient};
-pub use model::swarm as json;
 pub use node::{DaemonSettings, ManagerAddress, NodeInfo, SwarmState, SwarmStatus};
 pub use server::DockerApi;
 pub use skep_api::channel::{CallMetadata, DaemonChannel};

@@ -8,6 +8,7 @@
 use std::error::Error;
 
 use http::StatusCode;
+use skep_api::json::fields::BodyError;
 use skep_engine::container::ContainerError;
 use skep_engine::image::conflict_text;
 use skep_engine::network::NetworksError;
@@ -266,6 +267,12 @@ fn registry_error(error: &RegistryError) -> HttpError {
         RegistryError::Search(SearchError::NoPlatform { .. }) => other(StatusCode::NOT_FOUND, error),
         RegistryError::Image(source) => image_error(source),
         _ => other(StatusCode::INTERNAL_SERVER_ERROR, error),
+    }
+}
+
+impl From<BodyError> for HttpError {
+    fn from(error: BodyError) -> Self {
+        Self::invalid(error.message)
     }
 }
 

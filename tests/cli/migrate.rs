@@ -110,7 +110,7 @@ fn exported_service_is_read_back_with_every_field() {
     let mut answers = answers();
     let migration = Migration::exported(&answers);
     let spec = migration.stack("everything").services.remove(0).spec;
-    let ours = skep_docker::json::spec::spec_or_null(spec.as_ref());
+    let ours = skep_api::json::spec::spec_or_null(spec.as_ref());
     let differences = differences(&service(&mut answers, "everything")["Spec"], &ours, "");
     let expected = [
         // Skep has other ids.

@@ -1,231 +1,255 @@
-//! Converts a service's container spec to Docker API JSON.
+//! The container in the spec of a service.
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use skep_proto::model::container::CONTAINER_PREFIX;
+use skep_image_reference::ImageReference;
+use skep_proto::model::container::{CONTAINER_PREFIX, UNCONFINED};
+use skep_proto::model::moment::millis;
+use skep_proto::model::spec::STOP_GRACE_DEFAULT;
 use skep_proto::pb;
 
-use super::parts::{
-    base64, each_or_null, id_text, map_or_null, merged, nanos, number_or_null, object_or_null, or_null, text_or_null,
-    true_or_null,
-};
+use super::body::{JsonBody, bodies, each, or_empty};
+use super::fields::{BodyError, TextMap, choice, decode, ms, refuse_if, replace_set, unless_default};
+use super::mount::{FileReferenceBody, ServiceMountBody};
+use super::parts::{base64, each_or_null, nanos, or_null};
 
-/// The name of the profile that switches seccomp or AppArmor off.
-pub const UNCONFINED: &str = "unconfined";
+bodies! {
+    pub(super) struct ContainerSpecBody for spec: pb::ContainerSpec {
+        image: String => spec.image.clone(),
+        labels: TextMap | null = labels,
+        command: Vec<String> | null = command,
+        args: Vec<String> | null = args,
+        hostname: String | null = hostname,
+        env: Vec<String> | null = env,
+        dir: String | null = dir,
+        user: String | null = user,
+        groups: Vec<String> | null = groups,
+        privileges: PrivilegesBody | null => or_empty(&spec.privileges),
+        init: bool | null = init,
+        stop_signal: String | null = stop_signal,
+        tty as "TTY": bool | null = tty,
+        open_stdin: bool | null = open_stdin,
+        read_only: bool | null = read_only,
+        mounts: Vec<ServiceMountBody> | null => each(&spec.mounts),
+        stop_grace_period: Option<u64> => Some(nanos(spec.stop_grace_ms)),
+        healthcheck: HealthBody | null => or_empty(&spec.health),
+        hosts: Vec<String> | null = hosts,
+        dns_config as "DNSConfig": DnsBody => DnsBody::of(spec),
+        secrets: Vec<FileReferenceBody> | null => spec.secrets.iter().map(FileReferenceBody::secret).collect(),
+        configs: Vec<FileReferenceBody> | null => spec.configs.iter().map(FileReferenceBody::config).collect(),
+        sysctls: TextMap | null = sysctls,
+        capability_add: Vec<String> | null => spec.cap_add.clone(),
+        capability_drop: Vec<String> | null => spec.cap_drop.clone(),
+        ulimits: Vec<Ulimit> | null => each(&spec.ulimits),
+        oom_score_adj: i32 | null = oom_score_adj,
+    } + request_only {
+        isolation: String,
+    } + response_only {
+        image_digest => or_null(&spec.image_digest),
+        domainname => or_null(&spec.domainname),
+        shm_size => or_null(spec.shm_bytes),
+        cgroup => spec.cgroup.as_ref().map(cgroup),
+        pre_start => each_or_null(&spec.pre_start, pre_start_step),
+        post_start => each_or_null(&spec.post_start, hook),
+        pre_stop => each_or_null(&spec.pre_stop, hook),
+    }
 
-/// Returns the value of `ContainerSpec`.
-pub(super) fn container(spec: &pb::ContainerSpec) -> Value {
-    merged([program(spec), surroundings(spec), extensions(spec)])
+    struct HealthBody for check: pb::HealthCheck {
+        test: Vec<String> | null = test,
+        interval: u64 | null => nanos(check.interval_ms),
+        timeout: u64 | null => nanos(check.timeout_ms),
+        retries: u32 | null = retries,
+        start_period: u64 | null => nanos(check.start_period_ms),
+        start_interval: u64 | null => nanos(check.start_interval_ms),
+    }
+
+    struct DnsBody for spec: pb::ContainerSpec {
+        nameservers: Vec<String> | null = dns,
+        search: Vec<String> | null = dns_search,
+        options: Vec<String> | null = dns_options,
+    }
+
+    struct Ulimit for limit: pb::Ulimit {
+        name: String = name,
+        soft: i64 = soft,
+        hard: i64 = hard,
+    }
+
+    struct PrivilegesBody for part: pb::Privileges {
+        selinux_context as "SELinuxContext": SelinuxBody | null => SelinuxBody::of(part),
+        seccomp: Option<ProfileBody> => seccomp(&part.seccomp),
+        app_armor: Option<ProfileBody> => (part.apparmor == UNCONFINED).then(|| profile("disabled", "")),
+        no_new_privileges: bool | null = no_new_privileges,
+    } + request_only {
+        credential_spec: TextMap,
+    } + response_only {
+        app_armor_profile => if part.apparmor == UNCONFINED { Value::Null } else { or_null(&part.apparmor) },
+        privileged => or_null(part.privileged),
+        devices => each_or_null(&part.devices, device),
+        device_cgroup_rules => or_null(&part.device_rules),
+        pid_mode => namespace_mode(part.host_pid, &part.pid_container),
+        ipc_mode => namespace_mode(part.host_ipc, &part.ipc_container),
+        uts_mode as "UTSMode" => part.host_uts.then_some("host"),
+        cgroupns_mode => part.host_cgroup.then_some("host"),
+    }
+
+    struct SelinuxBody for part: pb::Privileges {
+        disable: bool | null = selinux_disabled,
+        user: Option<String> => selinux_option(part, "user:"),
+        role: Option<String> => selinux_option(part, "role:"),
+        r#type: Option<String> => selinux_option(part, "type:"),
+        level: Option<String> => selinux_option(part, "level:"),
+    }
 }
 
-fn program(spec: &pb::ContainerSpec) -> Value {
-    json!({
-        "Image": spec.image,
-        "Labels": map_or_null(&spec.labels),
-        "Command": or_null(spec.command.clone()),
-        "Args": or_null(spec.args.clone()),
-        "Env": or_null(spec.env.clone()),
-        "Dir": text_or_null(&spec.dir),
-        "User": text_or_null(&spec.user),
-        "Groups": or_null(spec.groups.clone()),
-        "Init": true_or_null(spec.init),
-        "TTY": true_or_null(spec.tty),
-        "OpenStdin": true_or_null(spec.open_stdin),
-        "StopSignal": text_or_null(&spec.stop_signal),
-        "StopGracePeriod": nanos(spec.stop_grace_ms),
-        "Healthcheck": spec.health.as_ref().map_or(Value::Null, health),
-    })
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct ProfileBody {
+    mode: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    profile: String,
 }
 
-fn surroundings(spec: &pb::ContainerSpec) -> Value {
-    let ulimit = |part: &pb::Ulimit| json!({"Name": part.name, "Soft": part.soft, "Hard": part.hard});
-    json!({
-        "Hostname": text_or_null(&spec.hostname),
-        "Hosts": or_null(spec.hosts.clone()),
-        "DNSConfig": {
-            "Nameservers": or_null(spec.dns.clone()),
-            "Search": or_null(spec.dns_search.clone()),
-            "Options": or_null(spec.dns_options.clone()),
-        },
-        "ReadOnly": true_or_null(spec.read_only),
-        "Mounts": each_or_null(&spec.mounts, mount),
-        "Secrets": each_or_null(&spec.secrets, |file| file_reference(file, ["SecretID", "SecretName"])),
-        "Configs": each_or_null(&spec.configs, |file| file_reference(file, ["ConfigID", "ConfigName"])),
-        "Privileges": spec.privileges.as_ref().map_or(Value::Null, privileges),
-        "CapabilityAdd": or_null(spec.cap_add.clone()),
-        "CapabilityDrop": or_null(spec.cap_drop.clone()),
-        "Sysctls": map_or_null(&spec.sysctls),
-        "Ulimits": each_or_null(&spec.ulimits, ulimit),
-        "OomScoreAdj": (spec.oom_score_adj != 0).then_some(spec.oom_score_adj),
-    })
-}
-
-/// Returns the Skep-specific settings, which Docker services do not have.
-fn extensions(spec: &pb::ContainerSpec) -> Value {
-    json!({
-        "ImageDigest": text_or_null(&spec.image_digest),
-        "Domainname": text_or_null(&spec.domainname),
-        "ShmSize": number_or_null(spec.shm_bytes),
-        "Cgroup": spec.cgroup.as_ref().map_or(Value::Null, cgroup),
-        "PreStart": each_or_null(&spec.pre_start, pre_start_step),
-        "PostStart": each_or_null(&spec.post_start, hook),
-        "PreStop": each_or_null(&spec.pre_stop, hook),
-    })
-}
-
-/// Returns the value of `LogDriver`. In Docker's JSON, it belongs to the task, not the container.
-pub(super) fn log_driver(spec: &pb::ContainerSpec) -> Value {
-    let Some(driver) = &spec.log_driver else { return Value::Null };
-    object_or_null(json!({"Name": text_or_null(&driver.name), "Options": map_or_null(&driver.options)}))
-}
-
-fn health(check: &pb::HealthCheck) -> Value {
-    object_or_null(json!({
-        "Test": or_null(check.test.clone()),
-        "Interval": number_or_null(nanos(check.interval_ms)),
-        "Timeout": number_or_null(nanos(check.timeout_ms)),
-        "Retries": number_or_null(check.retries.into()),
-        "StartPeriod": number_or_null(nanos(check.start_period_ms)),
-        "StartInterval": number_or_null(nanos(check.start_interval_ms)),
-    }))
-}
-
-fn mount(part: &pb::Mount) -> Value {
-    let (kind, name, options) = match part.kind() {
-        pb::MountKind::Volume => ("volume", "VolumeOptions", volume_options(part)),
-        pb::MountKind::Tmpfs => ("tmpfs", "TmpfsOptions", tmpfs_options(&part.tmpfs.clone().unwrap_or_default())),
-        pb::MountKind::Image => ("image", "ImageOptions", json!({"Subpath": text_or_null(&part.subpath)})),
-        pb::MountKind::Bind | pb::MountKind::Unspecified => {
-            ("bind", "BindOptions", bind_options(&part.bind.clone().unwrap_or_default()))
+impl ContainerSpecBody {
+    pub(super) fn apply(self, spec: &mut pb::ContainerSpec) -> Result<(), BodyError> {
+        refuse_if(!matches!(self.isolation.as_str(), "" | "default"), "Isolation", "only Windows uses it")?;
+        self.copy_to(spec);
+        self.dns_config.copy_to(spec);
+        if !is_same_image(spec, &self.image) {
+            (spec.image, spec.image_digest) = (self.image, String::new());
         }
-    };
-    let mut shown = json!({
-        "Type": kind,
-        "Source": text_or_null(&part.source),
-        "Target": part.target,
-        "ReadOnly": true_or_null(part.read_only),
-        "BindOptions": null,
-        "VolumeOptions": null,
-        "TmpfsOptions": null,
-        "ImageOptions": null,
-    });
-    shown[name] = object_or_null(options);
-    shown
+        spec.stop_grace_ms = self.stop_grace_period.map_or(millis(STOP_GRACE_DEFAULT), ms);
+        spec.health = unless_default(pb::HealthCheck {
+            interval_ms: ms(self.healthcheck.interval),
+            timeout_ms: ms(self.healthcheck.timeout),
+            start_period_ms: ms(self.healthcheck.start_period),
+            start_interval_ms: ms(self.healthcheck.start_interval),
+            ..self.healthcheck.to_message()
+        });
+        let mut privileges = spec.privileges.take().unwrap_or_default();
+        self.privileges.apply(&mut privileges)?;
+        spec.privileges = unless_default(privileges);
+
+        replace_set(&mut spec.cap_add, self.capability_add);
+        replace_set(&mut spec.cap_drop, self.capability_drop);
+        replace_set(&mut spec.ulimits, self.ulimits.iter().map(Ulimit::to_message).collect());
+        let mounts = self.mounts.into_iter().map(|mount| mount.apply(&spec.mounts)).collect::<Result<_, _>>()?;
+        replace_set(&mut spec.mounts, mounts);
+        for (stored, files) in [(&mut spec.secrets, self.secrets), (&mut spec.configs, self.configs)] {
+            let files = files.into_iter().map(|file| file.apply(stored)).collect::<Result<_, _>>()?;
+            replace_set(stored, files);
+        }
+        Ok(())
+    }
 }
 
-fn bind_options(part: &pb::BindOptions) -> Value {
-    json!({
-        "Propagation": text_or_null(&part.propagation),
-        "NonRecursive": true_or_null(part.non_recursive),
-        "CreateMountpoint": true_or_null(part.create_source),
-        "ReadOnlyNonRecursive": true_or_null(part.read_only_non_recursive),
-        "ReadOnlyForceRecursive": true_or_null(part.read_only_force_recursive),
-    })
+/// Returns whether the client's image name and the stored spec refer to the same image. The names
+/// can differ, because the `docker` command adds the tag `latest` to a name without a tag. The
+/// command may also add the digest, which Skep stores separately.
+fn is_same_image(stored: &pb::ContainerSpec, image: &str) -> bool {
+    let (Ok(old), Ok(new)) = (ImageReference::parse(&stored.image), ImageReference::parse(image)) else { return false };
+    let pinned = stored.image_digest.rsplit('@').next().filter(|digest| !digest.is_empty());
+    old == new || (old.familiar() == new.familiar() && pinned.is_some() && pinned == new.digest())
 }
 
-fn volume_options(mount: &pb::Mount) -> Value {
-    let part = mount.volume.clone().unwrap_or_default();
-    let driver = json!({"Name": text_or_null(&part.driver), "Options": map_or_null(&part.driver_options)});
-    json!({
-        "NoCopy": true_or_null(part.no_copy),
-        "Labels": map_or_null(&part.labels),
-        "Subpath": text_or_null(&mount.subpath),
-        "DriverConfig": object_or_null(driver),
-    })
+impl PrivilegesBody {
+    fn apply(self, privileges: &mut pb::Privileges) -> Result<(), BodyError> {
+        let has_credentials = self.credential_spec.values().any(|value| !value.is_empty());
+        refuse_if(has_credentials, "CredentialSpec", "only Windows uses it")?;
+        self.copy_to(privileges);
+        self.selinux_context.copy_to(privileges);
+        let SelinuxBody { user, role, r#type, level, .. } = self.selinux_context;
+        let parts = [("user", user), ("role", role), ("type", r#type), ("level", level)];
+        let parts = parts.into_iter().map(|(name, value)| (name, value.unwrap_or_default()));
+        let parts = parts.filter(|(_, value)| !value.is_empty());
+        let parts: Vec<String> = parts.map(|(name, value)| format!("{name}:{value}")).collect();
+        // Keep the stored SELinux options that the client has not changed. Docker's API cannot
+        // express `filetype` or the order of the options, so the request contains neither. If they
+        // were lost, the spec would change and the managers would replace the tasks.
+        let options = &mut privileges.selinux_options;
+        options.retain(|option| option.starts_with("filetype:") || parts.contains(option));
+        let added: Vec<String> = parts.into_iter().filter(|part| !options.contains(part)).collect();
+        options.extend(added);
+        let seccomp = self.seccomp.unwrap_or_default();
+        let modes = [("default", Some("")), (UNCONFINED, Some(UNCONFINED)), ("custom", None)];
+        privileges.seccomp = match choice("seccomp mode", &seccomp.mode, &modes)? {
+            Some(name) => name.to_owned(),
+            None => {
+                let profile = String::from_utf8(decode("Seccomp.Profile", &seccomp.profile)?).ok();
+                let profile = profile.filter(|profile| !profile.is_empty());
+                profile.ok_or_else(|| BodyError::new("the seccomp mode custom needs a profile in JSON"))?
+            }
+        };
+        let modes = [("default", ""), ("disabled", UNCONFINED)];
+        let apparmor = choice("AppArmor mode", &self.app_armor.unwrap_or_default().mode, &modes)?;
+        // Docker's API cannot express the name of an AppArmor profile. So an update must keep the
+        // stored profile name.
+        if apparmor == UNCONFINED || privileges.apparmor == UNCONFINED {
+            apparmor.clone_into(&mut privileges.apparmor);
+        }
+        Ok(())
+    }
 }
 
-fn tmpfs_options(part: &pb::TmpfsOptions) -> Value {
-    json!({
-        "SizeBytes": number_or_null(part.size_bytes),
-        "Mode": number_or_null(part.mode.into()),
-        "Options": each_or_null(&part.options, |option| option.splitn(2, '=').collect()),
-    })
+fn profile(mode: &str, profile: &str) -> ProfileBody {
+    ProfileBody { mode: mode.to_owned(), profile: base64(profile.as_bytes()) }
 }
 
-/// Returns the path of a secret or config in the container. Uses the default path if the user gave
-/// none.
-pub fn file_target(file: &pb::FileReference) -> &str {
-    if file.target.is_empty() { &file.name } else { &file.target }
+fn seccomp(stored: &str) -> Option<ProfileBody> {
+    match stored {
+        "" => None,
+        UNCONFINED => Some(profile(UNCONFINED, "")),
+        custom => Some(profile("custom", custom)),
+    }
 }
 
-fn file_reference(file: &pb::FileReference, [id_field, name_field]: [&str; 2]) -> Value {
-    let [uid, gid] = [&file.uid, &file.gid].map(|id| if id.is_empty() { "0" } else { id });
-    json!({
-        "File": {"Name": file_target(file), "UID": uid, "GID": gid, "Mode": file.mode},
-        id_field: id_text(&file.id),
-        name_field: file.name,
-        "ContentVersion": number_or_null(file.version.into()),
-        "OnChange": if file.roll { Some("roll".to_owned()) } else { (!file.signal.is_empty()).then(|| format!("signal:{}", file.signal)) },
-    })
+fn selinux_option(part: &pb::Privileges, prefix: &str) -> Option<String> {
+    part.selinux_options.iter().rev().find_map(|option| option.strip_prefix(prefix)).map(str::to_owned)
 }
 
-fn privileges(part: &pb::Privileges) -> Value {
-    let seccomp = match part.seccomp.as_str() {
-        "" => Value::Null,
-        UNCONFINED => json!({"Mode": UNCONFINED}),
-        profile => json!({"Mode": "custom", "Profile": base64(profile.as_bytes())}),
-    };
-    let device = |part: &pb::Device| json!({"PathOnHost": part.host_path, "PathInContainer": part.path, "CgroupPermissions": part.access});
-    let label = |name: &str| part.selinux_options.iter().rev().find_map(|option| option.strip_prefix(name));
-    let host = |is_shared: bool| is_shared.then_some("host");
-    let mode = |is_host: bool, container: &str| match container {
-        "" => json!(host(is_host)),
-        name => json!(format!("{CONTAINER_PREFIX}{name}")),
-    };
-    object_or_null(json!({
-        "NoNewPrivileges": true_or_null(part.no_new_privileges),
-        "SELinuxContext": object_or_null(json!({
-            "Disable": true_or_null(part.selinux_disabled),
-            "User": label("user:"),
-            "Role": label("role:"),
-            "Type": label("type:"),
-            "Level": label("level:"),
-        })),
-        "Seccomp": seccomp,
-        "AppArmor": if part.apparmor == UNCONFINED { json!({"Mode": "disabled"}) } else { Value::Null },
-        "AppArmorProfile": if part.apparmor == UNCONFINED { Value::Null } else { text_or_null(&part.apparmor) },
-        "Privileged": true_or_null(part.privileged),
-        "Devices": each_or_null(&part.devices, device),
-        "DeviceCgroupRules": or_null(part.device_rules.clone()),
-        "PidMode": mode(part.host_pid, &part.pid_container),
-        "IpcMode": mode(part.host_ipc, &part.ipc_container),
-        "UTSMode": host(part.host_uts),
-        "CgroupnsMode": host(part.host_cgroup),
-    }))
+fn namespace_mode(is_host: bool, container: &str) -> Option<String> {
+    match container {
+        "" => is_host.then(|| "host".to_owned()),
+        name => Some(format!("{CONTAINER_PREFIX}{name}")),
+    }
+}
+
+fn device(part: &pb::Device) -> Value {
+    json!({"PathOnHost": part.host_path, "PathInContainer": part.path, "CgroupPermissions": part.access})
 }
 
 fn cgroup(part: &pb::CgroupSettings) -> Value {
-    let disks = |limits: &std::collections::BTreeMap<String, u64>| (!limits.is_empty()).then(|| json!(limits));
-    object_or_null(json!({
-        "CpuShares": number_or_null(part.cpu_shares),
-        "CpusetCpus": text_or_null(&part.cpuset_cpus),
-        "CpusetMems": text_or_null(&part.cpuset_mems),
-        "MemoryReservation": number_or_null(part.memory_reservation_bytes),
-        "MemorySwap": (part.memory_swap_bytes != 0).then_some(part.memory_swap_bytes),
+    or_null(json!({
+        "CpuShares": or_null(part.cpu_shares),
+        "CpusetCpus": or_null(&part.cpuset_cpus),
+        "CpusetMems": or_null(&part.cpuset_mems),
+        "MemoryReservation": or_null(part.memory_reservation_bytes),
+        "MemorySwap": or_null(part.memory_swap_bytes),
         "MemorySwappiness": part.memory_swappiness,
-        "BlkioWeight": number_or_null(part.blkio_weight.into()),
-        "BlkioWeightDevice": disks(&part.device_weights),
-        "BlkioDeviceReadBps": disks(&part.device_read_bps),
-        "BlkioDeviceWriteBps": disks(&part.device_write_bps),
-        "BlkioDeviceReadIOps": disks(&part.device_read_iops),
-        "BlkioDeviceWriteIOps": disks(&part.device_write_iops),
-        "CpuQuota": number_or_null(part.cpu_quota_us),
-        "CpuPeriod": number_or_null(part.cpu_period_us),
-        "OomKillDisable": true_or_null(part.oom_kill_disable),
+        "BlkioWeight": or_null(part.blkio_weight),
+        "BlkioWeightDevice": or_null(&part.device_weights),
+        "BlkioDeviceReadBps": or_null(&part.device_read_bps),
+        "BlkioDeviceWriteBps": or_null(&part.device_write_bps),
+        "BlkioDeviceReadIOps": or_null(&part.device_read_iops),
+        "BlkioDeviceWriteIOps": or_null(&part.device_write_iops),
+        "CpuQuota": or_null(part.cpu_quota_us),
+        "CpuPeriod": or_null(part.cpu_period_us),
+        "OomKillDisable": or_null(part.oom_kill_disable),
     }))
 }
 
 fn pre_start_step(part: &pb::PreStartStep) -> Value {
     let mut step = hook(&part.hook.clone().unwrap_or_default());
-    step["Image"] = text_or_null(&part.image);
+    step["Image"] = or_null(&part.image);
     step
 }
 
 fn hook(part: &pb::Hook) -> Value {
     json!({
         "Command": part.command,
-        "User": text_or_null(&part.user),
-        "Dir": text_or_null(&part.dir),
-        "Env": or_null(part.env.clone()),
-        "Privileged": true_or_null(part.privileged),
+        "User": or_null(&part.user),
+        "Dir": or_null(&part.dir),
+        "Env": or_null(&part.env),
+        "Privileged": or_null(part.privileged),
     })
 }

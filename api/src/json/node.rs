@@ -1,31 +1,59 @@
-//! Converts nodes to the JSON of Docker's API.
+//! Converts nodes to the JSON of Docker's API, and reads the spec of a node.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use skep_common::duration::go_duration;
 use skep_proto::pb;
+use skep_proto::pb::Availability::{Active, Drain, Pause};
 
-use super::parts::{map_or_null, text_or_null, true_or_null, with_meta};
+use super::body::{JsonBody, bodies, or_empty};
+use super::fields::{BodyError, TextMap, choice};
+use super::parts::{or_null, with_meta};
 use super::spec::generic_resources;
+
+bodies! {
+    /// The spec of a node.
+    pub struct NodeSpecBody for spec: pb::NodeSpec {
+        name: String | null = name,
+        /// The labels that users have set.
+        pub labels: TextMap = labels,
+        role: String => role_word(spec.role).to_owned(),
+        /// `active`, `pause` or `drain`.
+        pub availability: String => availability_word(spec.availability).to_owned(),
+    }
+}
+
+impl NodeSpecBody {
+    /// Returns the spec for the managers.
+    ///
+    /// # Errors
+    /// If the role or the availability is missing or unknown.
+    pub fn into_spec(self) -> Result<pb::NodeSpec, BodyError> {
+        if self.role.is_empty() || self.availability.is_empty() {
+            return Err(BodyError::new("the spec of a node needs a Role and an Availability"));
+        }
+        let role = choice("Role", &self.role, &[("worker", pb::NodeRole::Worker), ("manager", pb::NodeRole::Manager)])?;
+        let availability = availability(&self.availability)?;
+        Ok(pb::NodeSpec { availability: availability.into(), role: role.into(), ..self.to_message() })
+    }
+}
+
+pub(super) fn availability(word: &str) -> Result<pb::Availability, BodyError> {
+    choice("Availability", word, &[("active", Active), ("pause", Pause), ("drain", Drain)])
+}
 
 /// Returns a node as `node inspect` shows it.
 pub fn node(entry: &pb::NodeEntry) -> Value {
     let node = entry.node.clone().unwrap_or_default();
-    let spec = node.spec.clone().unwrap_or_default();
     let status = node.status.clone().unwrap_or_default();
     let about = node.description.clone().unwrap_or_default();
     let fields = json!({
-        "Spec": {
-            "Name": text_or_null(&spec.name),
-            "Labels": spec.labels,
-            "Role": role_word(spec.role),
-            "Availability": availability_word(spec.availability),
-        },
+        "Spec": or_empty::<NodeSpecBody>(&node.spec),
         "Description": description(&about),
         "Status": {
             "State": state_word(status.state),
-            "Message": text_or_null(if status.message.is_empty() { &about.trouble } else { &status.message }),
+            "Message": or_null(if status.message.is_empty() { &about.trouble } else { &status.message }),
             "Addr": status.address,
             "ClockSkew": entry.clock_ahead_ms.map_or(Value::Null, |ms| clock_skew(ms).into()),
         },
@@ -43,15 +71,15 @@ fn description(part: &pb::NodeDescription) -> Value {
         "Resources": {
             "NanoCPUs": resources.nano_cpus,
             "MemoryBytes": resources.memory_bytes,
-            "GenericResources": generic_resources(&part.generic_resources),
+            "GenericResources": or_null(generic_resources(&part.generic_resources)),
         },
-        "Engine": {"EngineVersion": part.engine_version, "Labels": map_or_null(&part.engine_labels)},
+        "Engine": {"EngineVersion": part.engine_version, "Labels": or_null(&part.engine_labels)},
     })
 }
 
 fn manager(entry: &pb::NodeEntry, manager: &pb::ManagerStatus) -> Value {
     json!({
-        "Leader": true_or_null(entry.leader),
+        "Leader": or_null(entry.leader),
         "Reachability": if entry.reachable { "reachable" } else { "unreachable" },
         "Addr": manager.address,
     })
@@ -77,9 +105,9 @@ pub fn role_word(role: i32) -> &'static str {
 /// Returns the name of a node availability, such as `drain`.
 pub fn availability_word(availability: i32) -> &'static str {
     match pb::Availability::try_from(availability) {
-        Ok(pb::Availability::Active) => "active",
-        Ok(pb::Availability::Pause) => "pause",
-        Ok(pb::Availability::Drain) => "drain",
+        Ok(Active) => "active",
+        Ok(Pause) => "pause",
+        Ok(Drain) => "drain",
         _ => "unknown",
     }
 }

@@ -1,10 +1,9 @@
 //! Conversions of ids, times and other values that several kinds of objects need.
 
-use std::collections::BTreeMap;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
+use serde::Serialize;
 use serde_json::{Value, json};
 use skep_proto::model::id::to_text;
 use skep_proto::pb;
@@ -29,19 +28,19 @@ pub fn time(ms: u64) -> String {
     read.map_or_else(|| NO_TIME.to_owned(), |time| time.to_string())
 }
 
-/// Returns the list, or null if it is empty.
-pub fn or_null<T: Into<Value>>(items: Vec<T>) -> Value {
-    if items.is_empty() { Value::Null } else { items.into() }
-}
-
-/// Returns the text, or null if it is empty.
-pub fn text_or_null(text: &str) -> Value {
-    if text.is_empty() { Value::Null } else { text.into() }
-}
-
-/// Returns the number, or null if it is zero.
-pub fn number_or_null(number: u64) -> Value {
-    if number == 0 { Value::Null } else { number.into() }
+/// Returns the value as JSON, or null if it is empty: false, zero, an empty text or list, or an
+/// object whose fields are all null.
+pub fn or_null(value: impl Serialize) -> Value {
+    let value = json!(value);
+    let is_empty = match &value {
+        Value::Null => true,
+        Value::Bool(is_set) => !is_set,
+        Value::Number(number) => number.as_u64() == Some(0),
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.values().all(Value::is_null),
+    };
+    if is_empty { Value::Null } else { value }
 }
 
 /// Returns an object's id as a string.
@@ -49,25 +48,9 @@ pub fn meta_id(meta: Option<&pb::Meta>) -> String {
     meta.map(|meta| id_text(&meta.id)).unwrap_or_default()
 }
 
-/// Returns JSON `true` if the flag is set, and `null` otherwise.
-pub(super) fn true_or_null(is_set: bool) -> Value {
-    if is_set { Value::Bool(true) } else { Value::Null }
-}
-
-/// Returns the map, or null if it is empty.
-pub(crate) fn map_or_null(map: &BTreeMap<String, String>) -> Value {
-    if map.is_empty() { Value::Null } else { json!(map) }
-}
-
 /// Returns the JSON of each item, or null if there are no items.
 pub(super) fn each_or_null<T>(items: &[T], convert: impl Fn(&T) -> Value) -> Value {
-    or_null(items.iter().map(convert).collect())
-}
-
-/// Returns the object, or null if all its fields are null.
-pub(super) fn object_or_null(object: Value) -> Value {
-    let is_empty = object.as_object().is_some_and(|fields| fields.values().all(Value::is_null));
-    if is_empty { Value::Null } else { object }
+    if items.is_empty() { Value::Null } else { items.iter().map(convert).collect() }
 }
 
 /// Converts milliseconds to nanoseconds, the unit of Docker's API.
@@ -82,7 +65,7 @@ pub(super) fn merged(objects: impl IntoIterator<Item = Value>) -> Value {
 }
 
 /// Returns the id, the version and the times of an object, together with its other fields.
-pub fn with_meta(meta: Option<&pb::Meta>, fields: Value) -> Value {
+pub(super) fn with_meta(meta: Option<&pb::Meta>, fields: Value) -> Value {
     let (version, created_at, updated_at) = meta.map_or((0, 0, 0), |it| (it.version, it.created_at, it.updated_at));
     let common = json!({
         "ID": meta_id(meta),
@@ -109,9 +92,9 @@ pub fn without_nulls(value: Value) -> Value {
 pub fn subnet(part: &pb::Subnet) -> Value {
     without_nulls(json!({
         "Subnet": part.cidr,
-        "Gateway": text_or_null(&part.gateway),
-        "IPRange": text_or_null(&part.ip_range),
-        "AuxiliaryAddresses": map_or_null(&part.aux_addresses),
+        "Gateway": or_null(&part.gateway),
+        "IPRange": or_null(&part.ip_range),
+        "AuxiliaryAddresses": or_null(&part.aux_addresses),
     }))
 }
 

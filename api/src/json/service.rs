@@ -4,8 +4,9 @@ use serde_json::{Value, json};
 use skep_proto::pb;
 use skep_proto::pb::service_spec::Mode;
 
-use super::parts::{each_or_null, id_text, number_or_null, text_or_null, time, with_meta};
-use super::spec::{add_zero_values, port_list, spec_or_null};
+use super::parts::{each_or_null, id_text, or_null, time, with_meta};
+use super::port::port_list;
+use super::spec::{add_zero_values, spec_or_null};
 
 /// Returns a service as `service inspect` shows it.
 ///
@@ -69,8 +70,8 @@ fn job_status(service: &pb::Service) -> Value {
         "LastExecution": time(status.started_at),
         "NextExecution": time_or_null(status.next_run_at),
         "Runs": each_or_null(&status.runs, job_run),
-        "Skipped": number_or_null(status.skipped),
-        "LastSkipReason": text_or_null(&status.last_skip_reason),
+        "Skipped": or_null(status.skipped),
+        "LastSkipReason": or_null(&status.last_skip_reason),
     })
 }
 
@@ -81,7 +82,7 @@ fn job_run(run: &pb::JobRun) -> Value {
         "StartedAt": time(run.started_at),
         "EndedAt": time_or_null(run.ended_at),
         "Failures": run.failures,
-        "Message": text_or_null(&run.message),
+        "Message": or_null(&run.message),
     })
 }
 

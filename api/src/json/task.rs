@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 use skep_proto::model::{DesiredState, TaskId};
 use skep_proto::pb;
 
-use super::parts::{
-    each_or_null, id_text, merged, number_or_null, subnet, text_or_null, time, true_or_null, with_meta,
-};
-use super::spec::{add_zero_values, port_list, task_spec};
+use super::body::JsonBody;
+use super::parts::{each_or_null, id_text, merged, or_null, subnet, time, with_meta};
+use super::port::port_list;
+use super::spec::{TaskBody, add_zero_values};
 
 /// The swarm networks, keyed by binary id.
 pub type NetworksById = BTreeMap<Vec<u8>, pb::Object>;
@@ -22,10 +22,10 @@ pub fn task(entry: &pb::TaskEntry) -> Value {
     let node = if task.node_id.is_empty() { &task.slot_node } else { &task.node_id };
     let fields = json!({
         "Labels": {},
-        "Spec": entry.spec.as_ref().map_or_else(only_image, task_spec),
+        "Spec": entry.spec.as_ref().map_or_else(only_image, |spec| json!(TaskBody::of(spec))),
         "ServiceID": id_text(&task.service_id),
-        "Slot": number_or_null(task.slot.into()),
-        "NodeID": text_or_null(&id_text(node)),
+        "Slot": or_null(task.slot),
+        "NodeID": or_null(id_text(node)),
         "Status": status(&task.status.clone().unwrap_or_default(), &displayed_state(entry)),
         "DesiredState": desired_word(task.desired),
         "NetworksAttachments": attachments(&task.addresses, &NetworksById::new()),
@@ -59,7 +59,7 @@ pub fn task_for_docker(entry: &pb::TaskEntry, networks: &NetworksById) -> Value 
     let status = task.status.clone().unwrap_or_default();
     shown["Status"]["State"] = state_word(status.state).into();
     shown["Status"]["Timestamp"] = time(status.at).into();
-    shown["Slot"] = number_or_null(docker_slot(task).into());
+    shown["Slot"] = or_null(docker_slot(task));
     shown["DesiredState"] = docker_desired_word(task).into();
     let has_ended = status.state > i32::from(pb::TaskState::Running);
     shown["NetworksAttachments"] = if has_ended { Value::Null } else { attachments(&task.addresses, networks) };
@@ -98,8 +98,8 @@ fn attached_network(object: &pb::Object) -> Value {
             "Name": spec.name,
             "Labels": spec.labels,
             "DriverConfiguration": {"Name": "overlay"},
-            "Attachable": true_or_null(network.attachable),
-            "Internal": true_or_null(network.internal),
+            "Attachable": or_null(network.attachable),
+            "Internal": or_null(network.internal),
             "Scope": "swarm",
         },
         "DriverState": {"Name": "overlay", "Options": network.options},
@@ -141,7 +141,7 @@ fn status(status: &pb::TaskStatus, displayed_state: &DisplayedState) -> Value {
         "Timestamp": time(displayed_state.at),
         "State": displayed_state.word,
         "Message": status.message,
-        "Err": text_or_null(&displayed_state.error),
+        "Err": or_null(&displayed_state.error),
         "ContainerStatus": if status.container_id.is_empty() { Value::Null } else { container },
         "PortStatus": {"Ports": port_list(&status.ports)},
     })

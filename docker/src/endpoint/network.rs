@@ -12,7 +12,7 @@ use super::rights::only_swarm;
 use super::{Answer, blocking, swarm};
 use crate::call::{ApiConfig, Call, Reply, now_ns};
 use crate::error::HttpError;
-use crate::model::swarm::body::OverlayBody;
+use crate::model::swarm::network::ConfigSource;
 use crate::model::{
     ConnectBody, NETWORK_FILTERS, NetworkCreate, NetworkCreated, NetworkResource, NetworksPruned, PRIVATE_NETWORK,
     Predefined, created_network, local_network, network_containers, network_request, predefined_network, wants_network,
@@ -118,8 +118,9 @@ async fn inspect(call: Call) -> Answer {
 }
 
 async fn create(mut call: Call) -> Answer {
-    let (body, overlay): (NetworkCreate, OverlayBody) = call.json_twice().await?;
-    if call.client.is_limited() && !overlay.is_for_swarm() {
+    let (body, source): (NetworkCreate, ConfigSource) = call.json_twice().await?;
+    let is_for_swarm = body.driver == "overlay" || body.scope == "swarm";
+    if call.client.is_limited() && !is_for_swarm {
         audit(&call, AuditKind::Refusal, "create", &body.name);
         return Err(only_swarm("create a network without the driver overlay"));
     }
@@ -132,15 +133,15 @@ async fn create(mut call: Call) -> Answer {
     }
     // Containers refer to networks by name, so a local network and a swarm network must not have
     // the same name.
-    let is_taken = match overlay.is_for_swarm() {
+    let is_taken = match is_for_swarm {
         true => call.api.config.containers.networks().list().iter().any(|other| other.spec.name == body.name),
         false => swarm::network::list(&call, &Filters::default()).await?.iter().any(|other| other["Name"] == body.name),
     };
     if is_taken {
         return Err(NetworksError::NameInUse { name: body.name }.into());
     }
-    if overlay.is_for_swarm() {
-        return swarm::network::create(&call, overlay).await;
+    if is_for_swarm {
+        return swarm::network::create(&call, body, &source).await;
     }
     match body.driver.as_str() {
         "host" | "null" => {

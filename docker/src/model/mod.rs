@@ -19,7 +19,7 @@ mod image_filter;
 mod network;
 mod network_create;
 mod progress;
-pub mod swarm;
+pub(crate) mod swarm;
 mod system;
 mod volume;
 

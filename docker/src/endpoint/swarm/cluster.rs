@@ -2,6 +2,8 @@
 
 use http::StatusCode;
 use serde_json::json;
+use skep_api::json::cluster::{ClusterSpecBody, InitBody, JoinBody, UnlockBody, cluster_with_tokens};
+use skep_api::json::id_text;
 use skep_proto::pb;
 use skep_proto::reason::Reason;
 
@@ -9,9 +11,6 @@ use super::daemon::{DaemonConnection, refusal, requested_version};
 use crate::call::{Call, Reply};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
-use crate::model::swarm::body::{ClusterSpecBody, InitBody, JoinBody, UnlockBody};
-use crate::model::swarm::cluster::cluster_with_tokens;
-use crate::model::swarm::id_text;
 use crate::node::SwarmState;
 use crate::status::out_of_sequence;
 

@@ -1,6 +1,7 @@
 //! The connection to the daemon's gRPC services, and helpers that all swarm endpoints share.
 
 use serde_json::Value;
+use skep_api::json::without_nulls;
 use skep_proto::chain::chain;
 use skep_proto::model::id::SHORT_IDS_HEADER;
 use skep_proto::pb::authority_client::AuthorityClient;
@@ -15,7 +16,6 @@ use tonic::transport::{Channel, Endpoint};
 use crate::call::{Call, Reply};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
-use crate::model::swarm::without_nulls;
 use crate::node::SwarmState;
 use crate::{CallMetadata, DaemonChannel};
 

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 
 use http::StatusCode;
 use serde_json::{Value, json};
+use skep_api::json::meta_id;
+use skep_api::json::task::NetworksById;
 use skep_proto::pb;
 use tonic::Code;
 
@@ -12,14 +14,11 @@ use super::daemon::{DaemonConnection, collect, is_command_line, is_manager, refu
 use crate::call::{Call, Reply, now_ns};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
-use crate::model::network_containers;
-use crate::model::swarm::body::OverlayBody;
-use crate::model::swarm::meta_id;
 use crate::model::swarm::network::{
-    NodesById, built_in, containers, content, find, is_connected, overlay, peers, services, wants_overlay,
-    wants_overlays,
+    ConfigSource, NodesById, built_in, containers, content, find, is_connected, overlay, overlay_spec, peers, services,
+    wants_overlay, wants_overlays,
 };
-use crate::model::swarm::task::NetworksById;
+use crate::model::{NetworkCreate, network_containers};
 use crate::request::{Filters, parse_moment};
 use crate::status::lookup_error;
 
@@ -157,11 +156,11 @@ async fn connected_services(
     Ok((connected, collect(tasks.into_inner()).await?))
 }
 
-pub(in crate::endpoint) async fn create(call: &Call, body: OverlayBody) -> Answer {
+pub(in crate::endpoint) async fn create(call: &Call, body: NetworkCreate, source: &ConfigSource) -> Answer {
     if !is_manager(call) {
         return Err(HttpError::forbidden(refusal(call).message));
     }
-    let spec = body.into_spec()?;
+    let spec = overlay_spec(body, source)?;
     let name = spec.name.clone();
     let daemon = DaemonConnection::open(call).await?;
     match daemon.control().create_object(pb::CreateObjectRequest { spec: Some(spec) }).await {

@@ -2,15 +2,14 @@
 
 use http::StatusCode;
 use serde_json::{Value, json};
+use skep_api::json::node::{NodeSpecBody, node};
 use skep_proto::pb;
 
 use super::daemon::{DaemonConnection, list_reply, object_reply, requested_version};
 use crate::call::{Call, Reply};
 use crate::endpoint::Answer;
 use crate::model::node_plugins;
-use crate::model::swarm::body::NodeSpecBody;
 use crate::model::swarm::filter::{node_filters, wants_node};
-use crate::model::swarm::node::node;
 use crate::status::lookup_error;
 
 routes! {

@@ -2,6 +2,8 @@
 
 use http::StatusCode;
 use serde_json::json;
+use skep_api::json::meta_id;
+use skep_api::json::object::{ObjectBody, object};
 use skep_proto::pb;
 use tonic::Code;
 
@@ -9,10 +11,7 @@ use super::daemon::{DaemonConnection, is_command_line, list_reply, object_reply,
 use crate::call::{Call, Reply};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
-use crate::model::swarm::body::ObjectBody;
 use crate::model::swarm::filter::{OBJECT_FILTERS, wants_object};
-use crate::model::swarm::meta_id;
-use crate::model::swarm::object::object;
 use crate::status::lookup_error;
 
 const SECRET: bool = true;

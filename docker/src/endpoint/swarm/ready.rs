@@ -4,6 +4,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use skep_api::json::{id_text, meta_id};
 use skep_proto::pb;
 
 use super::daemon::{DaemonConnection, object_reply};
@@ -11,7 +12,6 @@ use super::service;
 use crate::call::Call;
 use crate::endpoint::Answer;
 use crate::error::HttpError;
-use crate::model::swarm::{id_text, meta_id};
 
 /// Default timeout for a call that waits for a change.
 const WAIT_DEFAULT: Duration = Duration::from_secs(60);

@@ -2,6 +2,9 @@
 
 use http::StatusCode;
 use serde_json::{Value, json};
+use skep_api::json::service::{service_for_docker, service_status};
+use skep_api::json::spec::ServiceBody;
+use skep_api::json::{meta_id, or_null};
 use skep_engine::container::generated_name;
 use skep_image::registry::Credentials;
 use skep_proto::pb;
@@ -12,10 +15,7 @@ use super::image::{ImageFindings, pin_images};
 use crate::call::{Call, Reply, now_ns};
 use crate::endpoint::Answer;
 use crate::error::HttpError;
-use crate::model::swarm::body::ServiceBody;
 use crate::model::swarm::filter::{service_filters, wants_service};
-use crate::model::swarm::service::{service_for_docker, service_status};
-use crate::model::swarm::{meta_id, or_null};
 use crate::status::{lookup_error, out_of_sequence};
 
 /// Maximum number of attempts to write a spec. An attempt fails if the managers update the service

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use skep_api::json::task::task_for_docker;
+use skep_api::json::{id_text, meta_id};
 use skep_proto::pb;
 use tonic::{Code, Streaming};
 
@@ -16,8 +18,6 @@ use crate::error::HttpError;
 use crate::model::stream_type;
 use crate::model::swarm::filter::{task_filters, task_request, wants_task};
 use crate::model::swarm::log::ServiceLogFormat;
-use crate::model::swarm::task::task_for_docker;
-use crate::model::swarm::{id_text, meta_id};
 use crate::status::lookup_error;
 
 routes! {

@@ -1,13 +1,13 @@
 //! The filters for listing swarm objects.
 
+use skep_api::json::node::role_word;
+use skep_api::json::task::docker_desired_word;
+use skep_api::json::{id_text, meta_id};
 use skep_common::label::has_label;
 use skep_common::name::has_prefix;
 use skep_proto::pb;
 use skep_proto::pb::service_spec::Mode;
 
-use super::node::role_word;
-use super::parts::{id_text, meta_id};
-use super::task::docker_desired_word;
 use crate::error::HttpError;
 use crate::request::{Filters, Query};
 

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use skep_api::json::parts::{id_text, nanos};
 use skep_proto::pb;
 
-use super::parts::{id_text, nanos};
 use crate::error::HttpError;
 use crate::model::{OutputStream, frame_header};
 use crate::request::{Query, parse_event_time, rfc3339_fixed};

@@ -8,9 +8,8 @@
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
+use skep_api::json::id_text;
 use skep_proto::pb;
-
-use super::parts::id_text;
 
 /// How long a task is remembered after its first line, in nanoseconds.
 const KEPT_NS: u64 = 60_000_000_000;

@@ -1,16 +1,61 @@
-//! Converts the networks of the swarm to the JSON of Docker's `/networks`.
+//! Converts the networks of the swarm to the JSON of Docker's `/networks`, and back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use skep_api::json::fields::refuse_if;
+use skep_api::json::parts::{id_text, meta_id, subnet, time};
 use skep_proto::pb;
 use skep_proto::pb::object_spec::Content;
+use skep_wire::bodies::{IpamConfig, NetworkCreate};
 
-use super::parts::{id_text, meta_id, subnet, time};
+use crate::error::HttpError;
 use crate::request::Filters;
 
 /// The option in which Docker shows the VXLAN network identifier.
 const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
+
+/// The field `ConfigFrom` of a request with all its keys. A swarm network refuses each of them.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct ConfigSource {
+    config_from: BTreeMap<String, String>,
+}
+
+/// Returns the spec of a new swarm network for the managers.
+///
+/// # Errors
+/// If Skep does not support the value of a field.
+pub(crate) fn overlay_spec(body: NetworkCreate, source: &ConfigSource) -> Result<pb::ObjectSpec, HttpError> {
+    let driver = format!("the driver {:?} with the scope swarm", body.driver);
+    refuse_if(!matches!(body.driver.as_str(), "" | "overlay"), &driver, "only overlay networks span nodes")?;
+    refuse_if(!matches!(body.scope.as_str(), "" | "swarm"), "Scope", "an overlay network belongs to the swarm")?;
+    refuse_if(body.enable_ipv4 == Some(false), "EnableIPv4=false", "an overlay network always has IPv4")?;
+    let has_config = body.config_only || source.config_from.values().any(|name| !name.is_empty());
+    refuse_if(has_config, "ConfigOnly or ConfigFrom", "an overlay network has the same settings on all nodes")?;
+    let has_driver =
+        !matches!(body.ipam.driver.as_str(), "" | "default") || body.ipam.options.is_some_and(|it| !it.is_empty());
+    refuse_if(has_driver, "an IPAM driver or option", "the managers give out the addresses")?;
+    let subnet = |part: IpamConfig| pb::Subnet {
+        cidr: part.subnet,
+        gateway: part.gateway,
+        ip_range: part.ip_range,
+        aux_addresses: part.auxiliary_addresses,
+        ..Default::default()
+    };
+    let subnets = body.ipam.config.into_iter().flatten().map(subnet).filter(|subnet| *subnet != pb::Subnet::default());
+    let network = pb::NetworkContent {
+        attachable: body.attachable,
+        internal: body.internal,
+        ingress: body.ingress,
+        ipv6: body.enable_ipv6,
+        subnets: subnets.collect(),
+        options: body.options,
+        ..Default::default()
+    };
+    Ok(pb::ObjectSpec { name: body.name, labels: body.labels, content: Some(Content::Network(network)) })
+}
 
 /// Returns the settings of a network.
 pub(crate) fn content(object: &pb::Object) -> pb::NetworkContent {

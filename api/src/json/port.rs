@@ -3,20 +3,35 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
+use serde_json::Value;
 use skep_proto::pb;
+use skep_proto::pb::Protocol::{Sctp, Tcp, Udp};
+use skep_proto::pb::PublishMode::{Host, Ingress};
 
-use super::fields::{choice, refuse_if};
-use crate::error::HttpError;
+use super::body::{JsonBody, bodies, each};
+use super::fields::{BodyError, Keywords, choice, keyword, refuse_if};
+use super::parts::or_null;
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct PortBody {
-    name: String,
-    protocol: String,
-    target_port: u32,
-    published_port: u32,
-    publish_mode: String,
+const PROTOCOLS: Keywords<pb::Protocol> = &[("tcp", Tcp), ("udp", Udp), ("sctp", Sctp)];
+const MODES: Keywords<pb::PublishMode> = &[("ingress", Ingress), ("host", Host)];
+
+bodies! {
+    pub(super) struct PortBody for port: pb::PortConfig {
+        protocol: String => keyword(port.protocol(), PROTOCOLS),
+        target_port: u32 = target,
+        published_port: u32 | null = published,
+        publish_mode: String => keyword(port.mode(), MODES),
+    } + request_only {
+        name: String,
+    } + response_only {
+        host_ip as "HostIP" => or_null(&port.bind_address),
+        local_only => or_null(port.local_only),
+    }
+}
+
+/// Returns the ports, or null if there are none.
+pub(super) fn port_list(ports: &[pb::PortConfig]) -> Value {
+    or_null(each::<PortBody>(ports))
 }
 
 /// The fields of a port that Docker's clients know: protocol, target port, published port and mode.
@@ -27,16 +42,12 @@ const fn key(port: &pb::PortConfig) -> PortKey {
 }
 
 impl PortBody {
-    fn convert(self) -> Result<pb::PortConfig, HttpError> {
+    fn convert(self) -> Result<pb::PortConfig, BodyError> {
         refuse_if(!self.name.is_empty(), "the name of a port", "Skep does not store it")?;
-        let protocols = [("tcp", pb::Protocol::Tcp), ("udp", pb::Protocol::Udp), ("sctp", pb::Protocol::Sctp)];
-        let modes = [("ingress", pb::PublishMode::Ingress), ("host", pb::PublishMode::Host)];
         Ok(pb::PortConfig {
-            protocol: choice("protocol", &self.protocol, &protocols)?.into(),
-            mode: choice("publish mode", &self.publish_mode, &modes)?.into(),
-            target: self.target_port,
-            published: self.published_port,
-            ..Default::default()
+            protocol: choice("protocol", &self.protocol, PROTOCOLS)?.into(),
+            mode: choice("publish mode", &self.publish_mode, MODES)?.into(),
+            ..self.to_message()
         })
     }
 }
@@ -47,7 +58,7 @@ impl PortBody {
 ///
 /// # Errors
 /// If a port is invalid, or if it could replace several ports with different bind addresses.
-pub(super) fn merge_ports(bodies: Vec<PortBody>, stored: &[pb::PortConfig]) -> Result<Vec<pb::PortConfig>, HttpError> {
+pub(super) fn merge_ports(bodies: Vec<PortBody>, stored: &[pb::PortConfig]) -> Result<Vec<pb::PortConfig>, BodyError> {
     let requested = bodies.into_iter().map(PortBody::convert).collect::<Result<Vec<_>, _>>()?;
     // A port with several bind addresses has several entries, which look equal to a client.
     let mut groups: BTreeMap<PortKey, Vec<&pb::PortConfig>> = BTreeMap::new();
@@ -64,7 +75,7 @@ pub(super) fn merge_ports(bodies: Vec<PortBody>, stored: &[pb::PortConfig]) -> R
         let has_new_address = |at: usize| sources[..at].iter().all(|it| it.bind_address != sources[at].bind_address);
         for at in (0..count.max(sources.len())).filter(|at| *at < count || has_new_address(*at)) {
             let source = sources.get(at).or(sources.last()).copied().unwrap_or(port);
-            let local_only = source.local_only && port.mode() == pb::PublishMode::Ingress;
+            let local_only = source.local_only && port.mode() == Ingress;
             ports.push(pb::PortConfig {
                 bind_address: source.bind_address.clone(),
                 local_only,
@@ -80,7 +91,7 @@ pub(super) fn merge_ports(bodies: Vec<PortBody>, stored: &[pb::PortConfig]) -> R
 fn replaced<'a>(
     port: &pb::PortConfig,
     removed: &[&'a [&'a pb::PortConfig]],
-) -> Result<&'a [&'a pb::PortConfig], HttpError> {
+) -> Result<&'a [&'a pb::PortConfig], BodyError> {
     let same_protocol = || removed.iter().copied().filter(|group| group[0].protocol == port.protocol);
     if let Some(same_number) = same_protocol().find(|group| port.published != 0 && group[0].published == port.published)
     {
@@ -89,7 +100,7 @@ fn replaced<'a>(
     let similar: Vec<_> = same_protocol().filter(|group| group[0].target == port.target).collect();
     let addresses = |group: &'a [&'a pb::PortConfig]| group.iter().map(|port| &port.bind_address);
     if similar.windows(2).any(|pair| !addresses(pair[0]).eq(addresses(pair[1]))) {
-        return Err(HttpError::invalid(format!(
+        return Err(BodyError::new(format!(
             "failed to publish port {}: it replaces ports with different bind addresses, and a Docker client cannot \
              choose one; use `skep service update`",
             port.target
@@ -106,8 +117,8 @@ mod tests {
     fn merged(stored: &[(&str, u32)], numbers: &[u32]) -> Result<String, String> {
         let port = |(address, published): &(&str, u32)| pb::PortConfig {
             bind_address: (*address).to_owned(),
-            protocol: pb::Protocol::Tcp.into(),
-            mode: pb::PublishMode::Ingress.into(),
+            protocol: Tcp.into(),
+            mode: Ingress.into(),
             target: 80,
             published: *published,
             ..Default::default()

@@ -1,10 +1,13 @@
+//! Tests the bodies of `skep_api::json` with the parser that reads the requests.
+
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use skep_api::json::cluster::ClusterSpecBody;
+use skep_api::json::node::NodeSpecBody;
+use skep_api::json::spec::{ServiceBody, spec_or_null};
+use skep_api::json::without_nulls;
 use skep_proto::pb;
 
-use super::*;
-use crate::model::swarm::spec::spec_or_null;
-use crate::model::swarm::without_nulls;
 use crate::request::parse_json;
 
 const ID: &str = "0000000000000000000000001";
