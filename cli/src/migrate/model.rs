@@ -5,7 +5,10 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use serde_json::Value;
+use skep_api::json::node::NodeSpecBody;
+use skep_api::json::object::ObjectBody;
 use skep_proto::model::stack::NAMESPACE_LABEL;
+use skep_wire::bodies::NetworkResource;
 
 pub(super) type Labels = BTreeMap<String, String>;
 
@@ -34,12 +37,11 @@ docker_json! {
     DockerMembership { control_available: bool, cluster: Value, }
     DockerNode {
         #[serde(rename = "ID")] id: String,
-        spec: DockerNodeSpec,
+        spec: NodeSpecBody,
         description: Value,
         status: Value,
         manager_status: Value,
     }
-    DockerNodeSpec { labels: Labels, availability: String, }
     /// The specs stay JSON, so that unknown fields can be reported.
     DockerService { #[serde(rename = "ID")] id: String, spec: Value, previous_spec: Value, endpoint: Value, }
     DockerTask {
@@ -51,24 +53,8 @@ docker_json! {
         status: Value,
         networks_attachments: Vec<Value>,
     }
-    DockerNetwork {
-        id: String,
-        name: String,
-        scope: String,
-        driver: String,
-        #[serde(rename = "EnableIPv6")] ipv6: bool,
-        #[serde(rename = "IPAM")] ipam: DockerIpam,
-        internal: bool,
-        attachable: bool,
-        ingress: bool,
-        options: Labels,
-        labels: Labels,
-    }
-    DockerIpam { driver: String, config: Vec<DockerSubnet>, }
-    DockerSubnet { subnet: String, gateway: String, #[serde(rename = "IPRange")] ip_range: String, }
     /// A config or a secret. Only a config has data.
-    DockerFile { #[serde(rename = "ID")] id: String, spec: DockerFileSpec, }
-    DockerFileSpec { name: String, labels: Labels, data: String, templating: Value, driver: Value, }
+    DockerFile { #[serde(rename = "ID")] id: String, spec: ObjectBody, }
     DockerContainer {
         id: String,
         names: Vec<String>,
@@ -102,7 +88,7 @@ pub(super) struct DockerSwarm {
     pub(super) nodes: Vec<DockerNode>,
     pub(super) services: Vec<DockerService>,
     pub(super) tasks: Vec<DockerTask>,
-    pub(super) networks: Vec<DockerNetwork>,
+    pub(super) networks: Vec<NetworkResource>,
     pub(super) configs: Vec<DockerFile>,
     pub(super) secrets: Vec<DockerFile>,
 }
@@ -119,7 +105,7 @@ impl DockerSwarm {
         }
     }
 
-    pub(super) fn network(&self, word: &str) -> Option<&DockerNetwork> {
+    pub(super) fn network(&self, word: &str) -> Option<&NetworkResource> {
         self.networks.iter().find(|network| network.id == word || network.name == word)
     }
 
@@ -193,7 +179,7 @@ impl DockerService {
 impl DockerFile {
     /// Returns why the mounted file of a secret is not its value, if it is not.
     pub(super) fn obstacle(&self) -> Option<&'static str> {
-        match (text(&self.spec.templating, "/Name"), text(&self.spec.driver, "/Name")) {
+        match (self.spec.templating.name.as_str(), self.spec.driver.name.as_str()) {
             ("", "") => None,
             (_, "") => Some("it is a template, and containers have only its result"),
             _ => Some("a plugin provides its value"),

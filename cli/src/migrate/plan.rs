@@ -8,9 +8,10 @@ use anyhow::Context;
 use serde_json::{Map, Value};
 use skep_client::shared::{decimal_size, short_id};
 use skep_common::terminal::escape_line;
+use skep_wire::bodies::NetworkResource;
 
 use super::export::Export;
-use super::model::{DockerMachine, DockerNetwork, text};
+use super::model::{DockerMachine, text};
 use super::report::{MigrationReport, section};
 use super::settings::translate;
 use super::source::DockerSource;
@@ -28,7 +29,7 @@ pub(super) async fn describe(docker: &DockerSource, daemon_json: Option<PathBuf>
     for plugin in docker.json::<Vec<Value>>("/plugins").await? {
         report.chore(&format!("plugin {}", text(&plugin, "/Name")), "Skep has no plugins; replace it");
     }
-    for network in docker.json::<Vec<DockerNetwork>>("/networks").await? {
+    for network in docker.json::<Vec<NetworkResource>>("/networks").await? {
         if network.scope == "local" && !["bridge", "host", "none", "docker_gwbridge"].contains(&network.name.as_str()) {
             let chore = "it belongs to this machine; create it with `skep network create` if a container needs it";
             report.chore(&format!("network {}", network.name), chore);

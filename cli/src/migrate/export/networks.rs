@@ -3,11 +3,12 @@
 use ipnet::IpNet;
 use serde_json::Value;
 use serde_yaml::Mapping;
+use skep_wire::bodies::{IpamConfig, NetworkResource};
 
 use super::fields::{each, take, take_text, take_texts};
 use super::stack::{StackWriter, own_labels};
 use super::text::{set, yaml};
-use crate::migrate::model::{DockerNetwork, DockerService, DockerSubnet, DockerSwarm, Labels, items, text};
+use crate::migrate::model::{DockerService, DockerSwarm, Labels, items, text};
 use crate::migrate::report::MigrationReport;
 
 /// The networks that each node has.
@@ -16,12 +17,12 @@ pub(super) const NODE_NETWORKS: [&str; 3] = ["host", "bridge", "none"];
 /// The settings of an overlay network that its user has chosen.
 pub(super) struct OverlaySettings<'a> {
     pub(super) options: Labels,
-    pub(super) subnets: Vec<&'a DockerSubnet>,
+    pub(super) subnets: Vec<&'a IpamConfig>,
 }
 
 impl<'a> OverlaySettings<'a> {
     /// Returns the settings that Skep has, and reports the others.
-    pub(super) fn of(swarm: &DockerSwarm, network: &'a DockerNetwork, report: &mut MigrationReport) -> Self {
+    pub(super) fn of(swarm: &DockerSwarm, network: &'a NetworkResource, report: &mut MigrationReport) -> Self {
         let (subject, mut options) = (format!("network {}", network.name), Labels::new());
         for (key, value) in &network.options {
             match key.as_str() {
@@ -40,12 +41,12 @@ impl<'a> OverlaySettings<'a> {
         if !is_chosen && !network.ingress {
             report.note(&subject, "Docker has chosen its subnet, and Skep chooses a new one");
         }
-        Self { options, subnets: network.ipam.config.iter().filter(|_| is_chosen).collect() }
+        Self { options, subnets: network.ipam.config.iter().flatten().filter(|_| is_chosen).collect() }
     }
 }
 
 /// Returns whether a user has chosen the subnets. Only the tasks on a network show this for certain.
-fn has_chosen_subnets(swarm: &DockerSwarm, network: &DockerNetwork) -> bool {
+fn has_chosen_subnets(swarm: &DockerSwarm, network: &NetworkResource) -> bool {
     let mut attachments = swarm.tasks.iter().flat_map(|task| &task.networks_attachments);
     if let Some(attachment) = attachments.find(|it| text(it, "/Network/ID") == network.id) {
         return !items(attachment, "/Network/Spec/IPAMOptions/Configs").is_empty();
@@ -55,7 +56,7 @@ fn has_chosen_subnets(swarm: &DockerSwarm, network: &DockerNetwork) -> bool {
     let pools: Vec<IpNet> =
         if pools.is_empty() { vec!["10.0.0.0/8"] } else { pools }.iter().flat_map(|it| it.parse()).collect();
     let is_from_pool = |subnet: IpNet| pools.iter().any(|pool| pool.contains(&subnet));
-    network.ipam.config.iter().any(|it| !it.ip_range.is_empty() || !it.subnet.parse().is_ok_and(is_from_pool))
+    network.ipam.config.iter().flatten().any(|it| !it.ip_range.is_empty() || !it.subnet.parse().is_ok_and(is_from_pool))
 }
 
 impl StackWriter<'_> {
@@ -88,14 +89,14 @@ impl StackWriter<'_> {
     }
 
     /// Declares a network, and returns its key.
-    fn network(&mut self, network: &DockerNetwork) -> String {
+    fn network(&mut self, network: &NetworkResource) -> String {
         if network.driver != "overlay" || !self.stacks.is_private(&network.id, &network.labels) {
             return self.declare_external("networks", &network.name);
         }
         let OverlaySettings { options, subnets } =
             OverlaySettings::of(self.stacks.swarm, network, &mut self.export.report);
         self.export.report.moves(&format!("network {}", network.name), "with its stack");
-        let subnet = |from: &&DockerSubnet| {
+        let subnet = |from: &&IpamConfig| {
             let mut out = Mapping::new();
             for (key, value) in [("subnet", &from.subnet), ("gateway", &from.gateway), ("ip_range", &from.ip_range)] {
                 set(&mut out, key, value.as_str());
@@ -105,7 +106,7 @@ impl StackWriter<'_> {
         let (key, settings) = self.declare("networks", &network.name);
         set(settings, "attachable", network.attachable);
         set(settings, "internal", network.internal);
-        set(settings, "enable_ipv6", network.ipv6);
+        set(settings, "enable_ipv6", network.enable_ipv6);
         set(settings, "driver_opts", yaml(&options));
         set(settings, "ipam.config", subnets.iter().map(subnet).collect::<Vec<_>>());
         set(settings, "labels", yaml(&own_labels(&network.labels)));

@@ -2,12 +2,13 @@
 //! reports on the secrets and on the settings of the swarm.
 
 use serde_json::Value;
+use skep_wire::bodies::NetworkResource;
 
 use super::networks::{NODE_NETWORKS, OverlaySettings};
 use super::stack::{decoded, own_labels};
 use super::swarm::{DockerStacks, Export};
 use super::text::{SafeNames, shell_line};
-use crate::migrate::model::{DockerNetwork, DockerSwarm, Labels, items, text};
+use crate::migrate::model::{DockerSwarm, Labels, items, text};
 use crate::migrate::report::MigrationReport;
 
 pub(super) const SCRIPT: &str = "setup.sh";
@@ -33,7 +34,7 @@ pub(super) fn write(stacks: &DockerStacks<'_>, export: &mut Export) {
     for config in swarm.configs.iter().filter(|config| !stacks.is_private(&config.id, &config.spec.labels)) {
         let path = format!("{FOLDER}/{}", names.take(&config.spec.name));
         let mut flags = pairs("--label", &own_labels(&config.spec.labels));
-        if let driver @ "golang" = text(&config.spec.templating, "/Name") {
+        if let driver @ "golang" = config.spec.templating.name.as_str() {
             flags.push(format!("--template-driver={driver}"));
         }
         lines.push(format!("{} {path}", create("config", &flags, &config.spec.name)));
@@ -92,7 +93,11 @@ fn nodes(swarm: &DockerSwarm, report: &mut MigrationReport) -> Vec<String> {
     lines
 }
 
-fn shared_network(stacks: &DockerStacks<'_>, network: &DockerNetwork, report: &mut MigrationReport) -> Option<String> {
+fn shared_network(
+    stacks: &DockerStacks<'_>,
+    network: &NetworkResource,
+    report: &mut MigrationReport,
+) -> Option<String> {
     let (subject, users) = (format!("network {}", network.name), stacks.users(&network.id));
     if network.driver != "overlay" {
         report
@@ -113,7 +118,8 @@ fn shared_network(stacks: &DockerStacks<'_>, network: &DockerNetwork, report: &m
     if users.len() > 1 {
         report.chore(&subject, format!("Docker's and Skep's are not connected, so move {} together", users.join(", ")));
     }
-    let switches = [("--attachable", network.attachable), ("--internal", network.internal), ("--ipv6", network.ipv6)];
+    let switches =
+        [("--attachable", network.attachable), ("--internal", network.internal), ("--ipv6", network.enable_ipv6)];
     let mut flags = vec!["--driver=overlay".to_owned()];
     flags.extend(switches.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| (*flag).to_owned()));
     for subnet in subnets {

@@ -11,7 +11,7 @@ use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL};
 use super::fields::{Form, Rule, each, take, take_text, transfer};
 use super::swarm::{DockerStacks, Export};
 use super::text::{SafeNames, set, yaml};
-use crate::migrate::model::{DockerService, Labels, text};
+use crate::migrate::model::{DockerService, Labels};
 
 const FILE_RULES: [Rule; 3] = [
     ("/File/UID", "uid", Form::Same, "0"),
@@ -126,7 +126,7 @@ impl<'a> StackWriter<'a> {
         let config = stacks.swarm.configs.iter().find(|it| it.id == id && stacks.is_private(id, &it.spec.labels))?;
         let (key, settings) = self.declare("configs", &config.spec.name);
         set(settings, "file", format!("./configs/{key}"));
-        set(settings, "template_driver", text(&config.spec.templating, "/Name"));
+        set(settings, "template_driver", config.spec.templating.name.as_str());
         set(settings, "labels", yaml(&own_labels(&config.spec.labels)));
         self.add_file(&format!("configs/{key}"), decoded(&config.spec.data));
         self.export.report.moves(&format!("config {}", config.spec.name), "with its stack");
