@@ -11,6 +11,9 @@ use crate::support::{CommandResult, Machine, SKEP, TestNetwork, busybox_tar, can
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
+/// The test ends at this heading, because the recipes below it need three nodes.
+const CLUSTERS: &str = "\n## Clusters of databases\n";
+
 /// Each service gets this line, which saves five seconds in each deploy.
 const SHORT_MONITOR: &str = "    deploy: {update_config: {monitor: 1ms}}";
 
@@ -73,6 +76,7 @@ struct Reader<'a> {
 impl<'a> Reader<'a> {
     fn new(machine: &'a Machine) -> Self {
         let page = fs::read_to_string(format!("{ROOT}/docs/recipes.md")).unwrap();
+        let (page, _) = page.split_once(CLUSTERS).unwrap();
         let page = page.replace(" n1", &format!(" {}", machine.hostname));
         let mut sections: Vec<String> = page.split("\n##").filter(|it| it.contains("```")).map(str::to_owned).collect();
         sections.reverse();

@@ -1,4 +1,4 @@
-# PostgreSQL that survives the loss of one of three nodes. See docs/database-clusters.md.
+# PostgreSQL that survives the loss of one of three nodes. See docs/recipes.md.
 #   DB_PASSWORD=choose-one skep stack deploy --build ha
 x-member: &member
   build: {context: ., args: [BASE]}

@@ -5,6 +5,11 @@
 //! - **Invariants.** The `Host` header chooses the route, and not the name in the TLS handshake. The
 //!   task gets the path as the client wrote it. A route with invalid settings serves nothing.
 //! - **New configuration.** The table is replaced as a whole. Open requests keep their route.
+//! - **Compression** needs the status 200 and a `Content-Length`, and skips encoded responses,
+//!   ranges, digests, event streams and `no-transform`. It weakens the `ETag`. At most 64 responses
+//!   are compressed at once, and further ones pass unchanged.
+//! - **A maintenance page** needs no password, but `allow` applies. Challenges and redirects still
+//!   work. Its requests are logged but not counted, so they raise no problem.
 //!
 //! Read next: `answer.rs`, which has the order of the rules.
 

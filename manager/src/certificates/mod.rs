@@ -14,6 +14,9 @@
 //!   Therefore the first order does wait for it (`delegation`). Hosts directly below share the certificate.
 //! - **Why is a secret copied into the table?** The edges then have one source, and a useless new
 //!   version of the secret does not take the site down.
+//! - **Times.** Without a passed self-check, orders come at once, after 30 minutes, and then at
+//!   growing intervals of up to a day. A renewal follows the CA's advice (ARI), or else comes after
+//!   two thirds of the life.
 //!
 //! Read next: `records` follows the routes, `schedule` decides when to call the CA, `attempts`
 //! handles failures, and `run/order.rs` has the steps of an order.

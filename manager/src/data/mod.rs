@@ -25,6 +25,10 @@
 //!   part of either.
 //! - **Before a report.** The tasks of a slot show its node until it has a claim (`binding.rs`). If the node says
 //!   nothing about a source, the claim has no id, and its copy counts as filled.
+//! - **Identity.** A local directory is the same while it has the same inode and birth time on the
+//!   same machine, and a file while its directory is the same. An empty directory is still the same
+//!   if its program has emptied it: during a stop, before a successful exit, or at least 30 seconds
+//!   before its end.
 //!
 //! The scheduler, the orchestrator and the API all ask a [`DataView`], so they get the same answers.
 

@@ -12,6 +12,8 @@
 //!   the digests of its items, and gets only the others.
 //! - **Why not the stream of assignments?** Thousands of certificates would delay its heartbeats, and
 //!   agents store its network updates in a file. It only says which services have routes.
+//! - **A route is failing** if one in eight of its requests, and at least five, has failed or hung
+//!   for half a minute. That ends after 40 requests or five minutes without a failure.
 //!
 //! Read next: `table.rs`, `versions.rs`, `listing.rs`, then `service/feed.rs`.
 

@@ -16,6 +16,9 @@
 //!   waits, because a stored order could delete data much later.
 //! - **Why is a move stored with its target?** It must last as long as the target has a copy that is
 //!   not installed, even if an operator removes the source.
+//! - **Time limits.** A move fails after a minute of silence on its connection, or five minutes
+//!   without progress. The command fails if a user has an error 90 seconds after the data has
+//!   arrived.
 //!
 //! Read next: [`start`] for the refusals, then [`advance`] for the phases.
 
