@@ -55,7 +55,7 @@ fn page_of_the_grpc_api_is_current() {
 /// The converter has no schema, so this test finds the keys in its source: in calls such as `get("image")`.
 #[test]
 fn page_of_compose_names_each_key_that_the_converter_reads() {
-    let page = fs::read_to_string(in_repository("docs/reference/compose.md")).unwrap();
+    let page = fs::read_to_string(in_repository("docs/compose.md")).unwrap();
     let named: BTreeSet<&str> = page.split('`').skip(1).step_by(2).flat_map(|code| code.split(['.', ':'])).collect();
     let files = fs::read_dir(in_repository("compose/src/convert")).unwrap().map(|entry| entry.unwrap().path());
     let source: String = files.filter(|path| path.is_file()).map(|path| fs::read_to_string(path).unwrap()).collect();
@@ -64,5 +64,5 @@ fn page_of_compose_names_each_key_that_the_converter_reads() {
         calls.iter().flat_map(|call| source.split(*call).skip(1)).filter_map(|rest| rest.split('"').next()).collect();
     assert!(keys.len() > 150, "the test has found only {keys:?}");
     let missing: Vec<_> = keys.difference(&named).collect();
-    assert!(missing.is_empty(), "add these keys to docs/reference/compose.md: {missing:?}");
+    assert!(missing.is_empty(), "add these keys to docs/compose.md: {missing:?}");
 }

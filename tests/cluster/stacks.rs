@@ -1,4 +1,4 @@
-//! Runs the examples of `docs/stacks.md`, and a stack with pre-start steps.
+//! Runs the stacks in `deploy/examples`, and a stack with pre-start steps.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-# Two services that share a secret. docs/reference/stacks.md updates them and rolls them back.
+# Two services that share a secret. docs/releases.md updates them and rolls them back.
 
 x-program: &program
   image: busybox

@@ -1,4 +1,4 @@
-# A web site from its sources. docs/stack-sources.md explains it.
+# A web site from its sources. docs/stacks.md explains it.
 
 services:
   web:

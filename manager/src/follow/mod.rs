@@ -6,6 +6,9 @@
 //! - **Invariants.** Only a new head, new settings or a user's request causes a deploy. During a pause, only the commit
 //!   that runs is deployed. Each branch has at most one step, and its token ends with that step. A preview becomes the follower's in the
 //!   transaction that creates it, stops being so with a user's deploy, and nothing else is removed.
+//! - **Previews.** Their age counts from the look that saw the commit, or from the commit's date if
+//!   the branch is older than the follower. The newest waiting branch gets a free place. A removal
+//!   follows only a successful look.
 //! - **Crash and leader change.** A listing names the running steps, so it shows an interrupted deploy. The
 //!   history of the stack then says whether to wait for it or to repeat it. The daemon sends a new leader its `logs`.
 //! - **Why not always the leader's daemon?** A build on another node has no cache, and so replaces all

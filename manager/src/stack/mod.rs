@@ -16,6 +16,8 @@
 //!   The stack object lists the services that wait for their dependencies. Until then, a new service
 //!   gets no tasks, and an existing one keeps its old spec. A rollback has the same order, but runs
 //!   no job.
+//! - **What does not wait.** A port moves to another service at once. A service whose data another
+//!   one takes over changes at once too, because the two must not run together.
 //! - **Crash and leader change.** A deploy continues without its client, because the loop in
 //!   [`run`] needs only the stored state to finish it. The loop lets waiting services start,
 //!   records the result, and starts a rollback if needed.

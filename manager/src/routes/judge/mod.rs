@@ -23,6 +23,10 @@
 //! | a doubt ends | After 50 answers in a row, 10 s with only answers, 30 s without a request, or a minute. |
 //! | a probe fails | After three results in 10 s. A 503 has a further minute, and a missing task ten. |
 //!
+//! A probe follows redirects within its route. It fails on 5xx, 400, 421, a loop of redirects or
+//! silence, and on 404 if the path had a page. A new route fails only without any HTTP response.
+//! Probes go directly to the task, so they pass a login and a pause.
+//!
 //! Read next: [`check`] has the states of a route, [`baseline`] their rules, and [`trial`] the finding. Then `run.rs`.
 
 mod baseline;
