@@ -7,6 +7,12 @@
 //! passwords travel only in streams, and appear in no command line. The managers do not send binaries to the nodes, because
 //! a daemon that does not start must be repaired from outside.
 //!
+//! **The binary** for a machine is the first that fits: a file from a flag, the running program,
+//! `../libexec/skep/skep-linux-ARCH` beside it (checked against `SHA256SUMS`), or for `node add`
+//! that of a manager. An upgrade keeps the replaced binary as `skep.previous`, and a package in
+//! `/var/cache/skep`. It restores them if the new daemon does not start. Tasks that kept failing
+//! before an upgrade do not count in the check of their node.
+//!
 //! *Files*: [`login`] runs the functions of `steps.sh` as root, through [`sudo`] if needed. [`files`] chooses
 //! the binary or the package for a machine, and [`transfer`] copies it. [`nodes`] waits for nodes, [`swarm`]
 //! finds their machines, [`addresses`] chooses their addresses, [`firewall`] opens their ports, [`connections`]

@@ -22,6 +22,9 @@
 //! deleted. So a crash between the two steps leaves only a bridge without a record. The runtime
 //! cleans up such bridges.
 //!
+//! **Names.** The name of an overlay network wins over the beginning of a local network's id. On a
+//! worker, this applies only to the overlays that it uses.
+//!
 //! Read next: `model.rs`, then `plan.rs` for the rules, and `networks.rs` for the calls.
 
 mod error;

@@ -8,6 +8,13 @@
 //! few clients that stop reading their logs would fill the flow control window and block all other
 //! calls.
 //!
+//! **Images.** If the registry fails but a node has built or loaded the image, the `docker` command
+//! gets the image id in place of a digest. For other clients, `GET /distribution/NAME/json` only
+//! asks the registry.
+//!
+//! **Deleted tasks** can be inspected for a minute after `docker service logs` has printed their
+//! first line.
+//!
 //! Read next: `daemon.rs` for the connection, and `model/swarm` for the JSON.
 
 pub(super) mod changes;
