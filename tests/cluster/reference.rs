@@ -2,7 +2,9 @@
 //! the generated ones.
 
 mod commands;
+mod daemon;
 mod grpc;
+mod metrics;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -4,6 +4,26 @@
 //! `releases/COMMIT` contains what the binary of that commit wrote. The last one also has its
 //! interfaces. `make-fixtures` creates such a folder. So only [`running`] needs the git history
 //! and the old binary.
+//!
+//! # Stored formats
+//! A new version reads each old format, with defaults for missing fields. It creates missing files.
+//! An old version treats new data as follows. The paths are in the data directory.
+//!
+//! - **It refuses a newer format or feature level:** `manager/`, `agent/`, `images/`, `swarm.json`,
+//!   `join.json`, `lock.json`, backups, and `PREFIX/cluster/` in a target. The first release must
+//!   not open newer Raft files. The agent reads the formats 1 to 3, and writes format 3.
+//! - **It skips a record of a newer format, and keeps it:** `engine/containers/`, `volumes/`,
+//!   `networks/` and `history/`. `history/formats` in the sources has files of each format.
+//! - **It ignores** unknown tags of snapshots (restic's format 2), `volumes/.restoring/`,
+//!   `volumes/.snapshots/`, `followed/`, `images/task-images.json` and `address.json`.
+//! - **It ignores these files, with an effect.** Without `engine/data-salt` and
+//!   `engine/bound-data.json`, a prune removes the data of services. Without
+//!   `engine/literal-paths.json`, no path of Docker is redirected. Without `bridges.json`, the
+//!   bridges use 172.30.0.1/16 and 172.29.0.1/16. Without `builder/`, its layers are removed.
+//! - **Logs** in `containers/`: it reads the lines up to the first new record, and removes JSON logs.
+//!
+//! Caches (`builder/`, the `catalog` of a volume's snapshots) start empty if they cannot be read.
+//! A daemon can only start and stop a container whose shim has another version of the protocol.
 
 mod calls;
 mod claims;
