@@ -7,7 +7,8 @@ use skep_engine::container::{ContainerError, LogChoice};
 /// The log driver for containers and tasks that name none.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ContainerLogOptions {
-    /// Log driver for containers that name none: json-file, local, syslog, journald or none
+    /// Log driver for containers and tasks that name none: json-file, local, syslog, journald or
+    /// none (default: compact files, as with local)
     #[arg(long, value_name = "DRIVER")]
     log_driver: Option<String>,
     /// Default option of that log driver, such as max-size=10m; may be given several times

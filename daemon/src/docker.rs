@@ -44,7 +44,8 @@ pub(crate) struct DockerOptions {
     /// Unix socket of the Docker API, or none (default: docker.sock in the run directory)
     #[arg(long, value_name = "PATH|none")]
     pub docker_socket: Option<PathBuf>,
-    /// Also serve the Docker API over TCP, to clients with a certificate
+    /// Also serve the Docker API over TCP, to clients with a certificate; each of them controls the
+    /// machine
     #[arg(long, value_name = "tcp://IP:PORT", requires_all = ["tlsverify", "tlscacert", "tlscert", "tlskey"])]
     pub docker_host: Option<String>,
     /// Accept only clients with a certificate. This is required for --docker-host

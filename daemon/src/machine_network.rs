@@ -44,13 +44,15 @@ pub(crate) struct NetworkOptions {
     /// Address of the bridge that connects overlay networks to the outside (default: 172.29.0.1/16, or a free range)
     #[arg(long, value_name = "IP/PREFIX", value_parser = parse_bridge_address)]
     gateway_bip: Option<Ipv4Net>,
-    /// Range for the subnets of this machine's networks; may be given several times
+    /// IPv4 or IPv6 range for the subnets of this machine's networks; may be given several times
+    /// (default: a /22 from 172.18.0.0 to 172.31.255.255, then from 192.168.64.0 on)
     #[arg(long, value_name = "base=CIDR,size=N")]
     default_address_pool: Vec<SubnetPool>,
     /// MTU of the bridge networks that set none (default: the MTU of the default route)
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(68..=65_535))]
     mtu: Option<u32>,
-    /// Name server for containers and tasks that list none; may be given several times
+    /// Name server for containers and tasks that list none; may be given several times (default:
+    /// from /etc/resolv.conf)
     #[arg(long, value_name = "IP")]
     dns: Vec<IpAddr>,
     /// Search domain for containers and tasks that list none; may be given several times

@@ -28,7 +28,8 @@ pub struct DaemonOptions {
     /// The node's name (default: the machine's hostname)
     #[arg(long, value_name = "NAME")]
     pub hostname: Option<String>,
-    /// Label of this engine, for constraints on engine.labels
+    /// Label of this engine, for constraints on engine.labels; all labels together have at most 16
+    /// KiB
     #[arg(long, value_name = "KEY=VALUE")]
     pub label: Vec<String>,
     /// Generic resource of this node, such as gpu=2, or gpu=NAME for each unit; may be given several
@@ -49,7 +50,8 @@ pub struct DaemonOptions {
     /// managers can go back to an older version of skep
     #[arg(long, value_name = "LEVEL")]
     pub feature_level_max: Option<u32>,
-    /// Parent cgroup of all containers, in each cgroup hierarchy
+    /// Parent cgroup of new containers, in each cgroup hierarchy; keep it outside the cgroup of
+    /// skep.service, or systemd cannot start the daemon again
     #[arg(long, default_value = "skep", value_name = "NAME")]
     pub cgroup_parent: String,
     /// Send all packets between containers through their bridge, so that the firewall and tcpdump see them
@@ -69,7 +71,7 @@ pub struct DaemonOptions {
     pub(crate) group: GroupOptions,
     #[command(flatten)]
     pub(crate) api: crate::remote::ApiOptions,
-    /// Serve Prometheus metrics at this address
+    /// Serve Prometheus metrics at this address, without TLS or a login
     #[arg(long, value_name = "IP:PORT")]
     pub metrics_addr: Option<SocketAddr>,
     #[command(flatten)]

@@ -16,8 +16,8 @@ const SHARED_DIR: u32 = 0o710;
 /// The option for the group of the sockets.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct GroupOptions {
-    /// Group whose members may use both sockets, which gives them root's rights (default: docker, for
-    /// the Docker socket only)
+    /// Group whose members may use both sockets, which gives them root's rights; a name must be in
+    /// /etc/group (default: docker, for the Docker socket only)
     #[arg(short = 'G', long, value_name = "NAME|GID")]
     group: Option<String>,
 }

@@ -89,13 +89,18 @@ fn check_names(manager: &Machine) {
         let words = text.split(|letter: char| !letter.is_ascii_lowercase() && letter != '_');
         words.filter(|word| word.starts_with("skep_")).map(str::to_owned).collect()
     };
-    let (served, documented) = (words(&page), words(&fs::read_to_string("docs/metrics.md").unwrap()));
+    let reference = fs::read_to_string("docs/reference/metrics.md").unwrap();
+    let (served, documented) = (words(&page), words(&reference));
     for name in words(RULES).iter().chain(&documented) {
         // A histogram without series has only its name on the page.
         assert!(served.contains(&name.trim_end_matches("_bucket").to_owned()), "{name} is not served");
     }
     for name in page.lines().filter(|line| line.starts_with("# TYPE")).flat_map(words) {
         assert!(documented.contains(&name), "{name} is not documented");
+    }
+    for pair in page.lines().filter(|line| !line.starts_with('#')).flat_map(|line| line.split(['{', ','])) {
+        let Some((label, _)) = pair.split_once("=\"") else { continue };
+        assert!(label == "le" || reference.contains(&format!("`{label}`")), "the label {label} is not documented");
     }
 }
 

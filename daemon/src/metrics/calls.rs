@@ -43,7 +43,12 @@ pub(super) fn enable() {
 
 pub(super) fn register(registry: &mut Registry) {
     if let Some(calls) = CALLS.get() {
-        registry.register("skep_call_duration_seconds", "Time until a gRPC reply begins", calls.durations.clone());
+        registry.register(
+            "skep_call_duration_seconds",
+            "Time until a gRPC reply begins, by `method` and `result`: ok, refused (a wrong request), denied (a \
+             missing right), failed or cancelled. It includes the swarm calls of the Docker API",
+            calls.durations.clone(),
+        );
     }
 }
 

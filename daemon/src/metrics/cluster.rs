@@ -66,7 +66,11 @@ impl ClusterMetrics {
         // A follower hears only from the leader.
         if self.leads || !has_leader {
             let reachable = self.group.voters().filter(|member| member.is_reachable).count();
-            page.gauge("skep_managers_reachable", "Voting managers that this one reaches.", reachable as u64)?;
+            page.gauge(
+                "skep_managers_reachable",
+                "Voting managers that this one reaches, including itself. Only on the leader, if there is one.",
+                reachable as u64,
+            )?;
         }
         Ok(())
     }
@@ -78,16 +82,20 @@ impl ClusterMetrics {
         drop(state);
         page.gauge("skep_raft_applied_index", "Last log entry applied.", index)?;
         page.gauge("skep_manager_services", "Services.", services as u64)?;
-        page.gauges("skep_manager_tasks", "Tasks by observed state.", tasks)
+        page.gauges(
+            "skep_manager_tasks",
+            "Tasks by stored `state`. A task that starts usually counts as assigned.",
+            tasks,
+        )
     }
 
     fn write_nodes(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
         let nodes: Vec<_> = self.store.read().nodes().cloned().collect();
         let count = |state| nodes.iter().filter(|node| node.status.state == state).count();
         let counts = NODE_STATES.map(|(state, name)| ([("state", name)], count(state)));
-        page.gauges("skep_manager_nodes", "Nodes by state.", counts)?;
+        page.gauges("skep_manager_nodes", "Nodes by `state`: ready, disconnected, down or unknown.", counts)?;
         let states = nodes.iter().flat_map(|node| one_hot(node_labels(node), NODE_STATES, Some(node.status.state)));
-        page.gauges("skep_manager_node_state", "Whether a node is in this state.", states)?;
+        page.gauges("skep_manager_node_state", "Whether a node is in this `state`.", states)?;
         let troubles = nodes.iter().map(|node| (node_labels(node), u32::from(!node.description.trouble.is_empty())));
         page.gauges("skep_manager_node_trouble", "Whether a problem keeps a node from starting tasks.", troubles)?;
         if !self.leads {
@@ -95,31 +103,57 @@ impl ClusterMetrics {
         }
         let disks = nodes.iter().filter_map(|node| Some((node, self.store.leader_state().load.disk(node.id)?)));
         let sizes = disks.clone().map(|(node, disk)| (node_labels(node), disk.total_bytes as f64));
-        page.gauges("skep_manager_node_disk_size_bytes", "Size of a node's data filesystem.", sizes)?;
+        page.gauges(
+            "skep_manager_node_disk_size_bytes",
+            "Size of a node's data filesystem. Only on the leader.",
+            sizes,
+        )?;
         let available = disks.map(|(node, disk)| (node_labels(node), disk.available_bytes as f64));
-        page.gauges("skep_manager_node_disk_available_bytes", "Free space on a node's data filesystem.", available)
+        page.gauges(
+            "skep_manager_node_disk_available_bytes",
+            "Free space on a node's data filesystem. Only on the leader.",
+            available,
+        )
     }
 
     fn write_services(&self, page: &mut MetricsPage<'_>, services: &[ServiceTally]) -> fmt::Result {
         let each = |value: fn(&ServiceTally) -> u32| services.iter().map(move |it| (service_labels(it), value(it)));
         page.gauges("skep_service_replicas_desired", "Replicas that should run.", each(|it| it.replicas.desired))?;
         page.gauges("skep_service_replicas_running", "Replicas that run.", each(|it| it.replicas.running))?;
-        page.gauges("skep_service_replicas_completed", "Replicas that have succeeded.", each(|it| it.completed))?;
+        page.gauges(
+            "skep_service_replicas_completed",
+            "Replicas that have ended with exit code 0, and do not start again.",
+            each(|it| it.completed),
+        )?;
         let waiting = each(|it| it.waiting_for_data);
         page.gauges("skep_service_tasks_waiting_for_data", "Tasks that wait for the node with their data.", waiting)?;
         let asleep: Vec<_> = {
             let state = self.store.read();
             services.iter().map(|it| (service_labels(it), u32::from(state.is_asleep(&it.service)))).collect()
         };
-        page.gauges("skep_service_asleep", "Whether a service has no tasks, because its stack is idle.", asleep)?;
+        page.gauges(
+            "skep_service_asleep",
+            "Whether the stack of a service sleeps. It then desires 0 replicas.",
+            asleep,
+        )?;
         let counts = self.store.restarts();
         let restarts = services.iter().map(|it| (service_labels(it), counts.get(&it.service.id).copied().unwrap_or(0)));
-        page.counters("skep_service_restarts", "Tasks that ended by themselves and were replaced.", restarts)?;
+        page.counters(
+            "skep_service_restarts",
+            "Tasks that ended by themselves and were replaced, since this manager started. Updates and lost nodes \
+             do not count.",
+            restarts,
+        )?;
         let updates = services.iter().flat_map(|it| {
             let update = it.service.update_status.as_ref().filter(|update| update.replaces);
             one_hot(service_labels(it), UPDATE_STATES, update.map(pb::UpdateState::from))
         });
-        page.gauges("skep_service_update_state", "Whether the last update is in this state.", updates)
+        page.gauges(
+            "skep_service_update_state",
+            "Whether the last update is in this `state`: updating, paused, completed, rollback_started, \
+             rollback_paused or rollback_completed.",
+            updates,
+        )
     }
 
     fn write_loads(&self, page: &mut MetricsPage<'_>, services: &[ServiceTally]) -> fmt::Result {
@@ -128,9 +162,13 @@ impl ClusterMetrics {
             Some((service_labels(it), self.store.leader_state().load.current(it.service.id).or(idle)?))
         });
         let cores = loads.clone().map(|(labels, load)| (labels, load.nano_cpus as f64 / 1e9));
-        page.gauges("skep_service_cpu_cores", "CPU cores that the tasks keep busy.", cores)?;
+        page.gauges("skep_service_cpu_cores", "CPU cores that the tasks keep busy. Only on the leader.", cores)?;
         let memory = loads.map(|(labels, load)| (labels, load.memory_bytes));
-        page.gauges("skep_service_memory_bytes", "Memory of the tasks, without reclaimable page cache.", memory)
+        page.gauges(
+            "skep_service_memory_bytes",
+            "Memory of the tasks, without reclaimable page cache. Only on the leader.",
+            memory,
+        )
     }
 }
 

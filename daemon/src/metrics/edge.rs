@@ -44,12 +44,19 @@ impl Collector for EdgeMetrics {
                 .into_iter()
                 .zip(counters.responses)
         });
-        page.counters("skep_edge_requests", "Requests by the class of their status.", responses)?;
+        page.counters("skep_edge_requests", "Requests by `service` and `code`, from 1xx to 5xx.", responses)?;
         let failures = services().map(|(name, counters)| ([("service", name.as_str())], counters.failures));
-        page.counters("skep_edge_unanswered_requests", "Requests that no task has answered.", failures)?;
-        let help = "Time until the response begins.";
-        let mut metric =
-            page.0.encode_descriptor("skep_edge_request_duration_seconds", help, None, MetricType::Histogram)?;
+        page.counters(
+            "skep_edge_unanswered_requests",
+            "Requests that got 5xx because no task answered, by `service`.",
+            failures,
+        )?;
+        let mut metric = page.0.encode_descriptor(
+            "skep_edge_request_duration_seconds",
+            "Time until the response begins, by `service`.",
+            None,
+            MetricType::Histogram,
+        )?;
         for (name, counters) in services() {
             let buckets: Vec<_> = LATENCY_BOUNDS.into_iter().zip(counters.latency_buckets).collect();
             let count = counters.latency_buckets.iter().sum();

@@ -57,17 +57,17 @@ impl LeaderMetrics {
         };
         page.gauges(
             "skep_backup_target_read_only",
-            "Whether a target waits to be resumed.",
+            "Whether a `target` waits to be resumed after a restore.",
             each(|it| (!it.is_active()).into()),
         )?;
         let saved = each(|it| it.state.as_ref().map_or(0, |copy| copy.saved_at / 1000));
         page.gauges(
             "skep_backup_state_last_success_timestamp_seconds",
-            "Last copy of the swarm's state, or 0.",
+            "Last copy of the swarm's state and images in a `target`, or 0.",
             saved,
         )?;
         let failed = each(|it| it.state.as_ref().is_some_and(|copy| !copy.error.is_empty()).into());
-        page.gauges("skep_backup_state_failed", "Whether the last copy of the swarm's state has failed.", failed)
+        page.gauges("skep_backup_state_failed", "Whether the last copy of the state in a `target` has failed.", failed)
     }
 
     fn write_volumes(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
@@ -88,12 +88,12 @@ impl LeaderMetrics {
             |value: fn(&pb::RepositoryStatus) -> u64| wanted.iter().map(move |(labels, it)| (*labels, value(it)));
         page.gauges(
             "skep_snapshot_last_success_timestamp_seconds",
-            "Last snapshot, or 0.",
+            "Start of the last snapshot, or 0.",
             each(|it| it.saved_at / 1000),
         )?;
         page.gauges(
             "skep_snapshot_overdue_timestamp_seconds",
-            "Time from which two runs are missed.",
+            "Time from which two runs of the volume's schedule are missed.",
             each(|it| it.overdue_at / 1000),
         )?;
         page.gauges(
@@ -122,10 +122,18 @@ impl LeaderMetrics {
             let labels = [("url", it.url.as_str()), ("service", it.service.as_str()), ("stack", it.stack.as_str())];
             (labels, u32::from(it.state() == RouteState::Failed))
         });
-        page.gauges("skep_route_failed", "Whether a route does not work on some node.", failed)?;
+        page.gauges(
+            "skep_route_failed",
+            "Whether a route fails on some node, by `url`, `service` and `stack`.",
+            failed,
+        )?;
         let edges =
             failed_edges.iter().map(|it| ([("node", it.node_name.as_str()), ("node_id", it.node.as_str())], 1_u32));
-        page.gauges("skep_manager_node_edge_failed", "1 for each node whose edge does not work.", edges)?;
+        page.gauges(
+            "skep_manager_node_edge_failed",
+            "1 for each `node` and `node_id` whose edge does not work. Other nodes have no series.",
+            edges,
+        )?;
         let hosts: BTreeMap<_, _> =
             routes.iter().flat_map(|it| &it.certificates).map(|it| (it.host.as_str(), it)).collect();
         let each = |value: fn(&pb::CertificateStatus) -> u64| {
@@ -133,12 +141,12 @@ impl LeaderMetrics {
         };
         page.gauges(
             "skep_route_certificate_expiry_timestamp_seconds",
-            "End of a host's certificate, or 0.",
+            "End of the certificate of a `host`, or 0.",
             each(|it| it.not_after / 1000),
         )?;
         page.gauges(
             "skep_route_certificate_late",
-            "Whether a certificate should have been replaced.",
+            "Whether the certificate of a `host` is valid, but should have been replaced.",
             each(|it| (it.state() == CertificateState::Late).into()),
         )
     }

@@ -8,7 +8,7 @@
 //!   the leader has the reports of the nodes.
 //!
 //! `server.rs` answers scrapes, and `page.rs` hands values to the encoder. The other files list the
-//! metrics.
+//! metrics. `docs/reference/metrics.md` is generated from their names and help texts.
 
 mod calls;
 mod cluster;

@@ -67,7 +67,7 @@ impl Collector for NodeMetrics {
         let mut page = MetricsPage(encoder);
         let count = |status| self.containers.iter().filter(|found| **found == status).count();
         let containers = CONTAINER_STATUSES.map(|(status, name)| ([("status", name)], count(status)));
-        page.gauges("skep_node_containers", "Containers on this node by status.", containers)?;
+        page.gauges("skep_node_containers", "Containers by `status`: created, running or exited.", containers)?;
         if let Some(disk) = self.disk {
             page.gauge("skep_node_disk_size_bytes", "Size of the data directory's filesystem.", disk.total_bytes)?;
             page.gauge("skep_node_disk_available_bytes", "Free space for the data directory.", disk.available_bytes)?;
@@ -81,9 +81,13 @@ impl Collector for NodeMetrics {
         let all = [("node", validities(&identity.certificate).next()), ("root", root), ("api", api)];
         let all = all.into_iter().filter_map(|(name, validity)| Some(([("certificate", name)], validity?)));
         let ends = all.clone().map(|(labels, (_, end))| (labels, end));
-        page.gauges("skep_certificate_expiry_timestamp_seconds", "Time at which a certificate expires.", ends)?;
+        page.gauges(
+            "skep_certificate_expiry_timestamp_seconds",
+            "End of each `certificate`: node, root, or api for the file of --api-cert.",
+            ends,
+        )?;
         let lives = all.map(|(labels, (start, end))| (labels, end - start));
-        page.gauges("skep_certificate_lifetime_seconds", "Whole time for which a certificate is valid.", lives)
+        page.gauges("skep_certificate_lifetime_seconds", "Whole time for which a `certificate` is valid.", lives)
     }
 }
 

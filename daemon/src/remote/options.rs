@@ -15,7 +15,8 @@ pub(crate) struct ApiOptions {
     /// Further host name or IP address for the certificate of the API; may be given several times
     #[arg(long, value_name = "NAME", value_parser = certificate_name, requires = "api_addr")]
     pub api_name: Vec<String>,
-    /// Certificate chain of the API (default: a certificate from the swarm's CA)
+    /// Certificate chain of the API as PEM, for all clients but skep; a new file needs no restart
+    /// (default: a certificate from the swarm's CA)
     #[arg(long, value_name = "FILE", requires_all = ["api_addr", "api_key"], conflicts_with = "api_name")]
     pub api_cert: Option<PathBuf>,
     /// Private key of --api-cert

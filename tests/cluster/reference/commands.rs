@@ -51,7 +51,8 @@ fn section(path: &str, command: &Command, seen: &mut BTreeMap<String, String>) -
     text
 }
 
-fn row(flag: &Arg) -> [String; 2] {
+/// Returns the spelling and the meaning of a flag.
+pub(super) fn row(flag: &Arg) -> [String; 2] {
     let short = flag.get_short().filter(|_| flag.get_long().is_some()).map(|letter| format!("`-{letter}`, "));
     let mut meaning = prose(&flag.get_long_help().or(flag.get_help()).map(ToString::to_string).unwrap_or_default());
     let mut note = |title: &str, values: Vec<String>| {
