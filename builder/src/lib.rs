@@ -6,6 +6,9 @@
 //! Life of a build: [`dockerfile`] parses the text, and [`plan`] expands it to stages and steps.
 //! `context` fetches the files that the steps read. `execute` runs the steps that `cache` lacks,
 //! with `files` for `COPY` and the runtime for `RUN`. Start reading at [`Builder`].
+//!
+//! All steps together may use the available memory, without a reserve of a tenth of the machine (at
+//! most 512 MiB), and half of the machine's limit on processes. So a build spares a running site.
 
 mod builder;
 mod cache;

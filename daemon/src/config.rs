@@ -370,7 +370,7 @@ mod tests {
 
     #[test]
     fn example_of_the_manual_is_valid() {
-        let manual = include_str!("../../docs/daemon.md");
+        let manual = include_str!("../../docs/nodes.md");
         let example = manual.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
         let found = options(example, &[]).unwrap();
         found.check().unwrap();

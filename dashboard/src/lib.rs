@@ -8,6 +8,10 @@
 //!   A watch would miss changes that bypass Raft, such as the reason why a task waits.
 //! - **Size**: Every list has a limit, and no page reads all tasks.
 //!
+//! A browser sends cookies to all ports of a host. So the cookie contains no token, and permits
+//! neither changes nor logs nor terminals. These need a second key, which only the dashboard's
+//! origin can read. The tab keeps its token, so it can log in again after a restart of the manager.
+//!
 //! [`server`] has the routes, [`session`] the logins, and [`issuer`] those at an OpenID provider.
 //! [`view`] reads the cluster for [`pages`].
 //! [`problems`] explains what is wrong. [`actions`], [`logs`] and [`terminal`] do the rest.

@@ -1,4 +1,4 @@
-# Alert rules for Skep. Scrape all managers of a swarm in one job; docs/metrics.md has an example.
+# Alert rules for Skep. Scrape all managers of a swarm in one job; docs/monitoring.md has an example.
 #
 # The rules about services and nodes read only the leader, because another manager can be behind.
 # They drop the label `instance`, so that an alert outlasts a change of leader.

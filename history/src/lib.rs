@@ -12,6 +12,12 @@
 //! - **Why hard links?** Shims rotate and the runtime removes their files without asking. A link keeps a file
 //!   until it is sealed, so neither of them ever waits for history.
 //!
+//! **Room.** The last lines of ended tasks count apart, so no flood displaces them. With less than
+//! a tenth of the disk free, only these lines are stored, and nothing is erased. If the clock jumps
+//! ahead, at most one day of history expires in each hour.
+//! **Samples.** A node measures every ten seconds while it has a leader, and stores the peak of
+//! each minute. It does not count the requests that its edge serves while the daemon is stopped.
+//!
 //! `frame` is the format, and `segments` and `ring` are the files. `live` links the logs, `seal` turns them into
 //! frames, and `budget` removes old data. `answer` serves a question, with `lines` for the search.
 //! `own_logs` reads and follows the files of existing tasks, for `service logs`.

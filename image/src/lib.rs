@@ -43,6 +43,9 @@
 //! Why are layers stored as directories, and not as tar files or disk images? With directories, a
 //! container starts with one mount, and containers share the page cache.
 //!
+//! Device nodes below `/dev` are skipped, because every container has its own `/dev`. A path of a
+//! layer may start with a slash or lead through a symbolic link: it is resolved within the image.
+//!
 //! To learn more, read `store/mod.rs` for the public calls, `catalogue.rs` for names, `removal.rs`
 //! for the rules of removal, and `layer/unpack.rs` for the unpacking of a layer.
 

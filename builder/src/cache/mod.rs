@@ -6,6 +6,11 @@
 //! **Crash.** An entry is usable at once, and enters the index after its files are synced. The
 //! next start removes all folders and layers that the index lacks.
 //!
+//! **Keys.** Each step depends on its base image and the earlier steps of its stage. `RUN` adds its
+//! command, variables, user, folder, network and mounted files. `COPY` and `ADD` add their flags
+//! and the names, content, modes and owners of their sources, but not the steps that made a
+//! `--from` stage. `COPY --link` depends only on its resulting layer and the destination's folders.
+//!
 //! `store.rs` has the entries, `key.rs` the keys of steps, and `prune.rs` the removal.
 
 mod folder;

@@ -8,6 +8,9 @@
 //! - **No leader.** Nothing can be stored then. So each manager announces this from its memory.
 //! - **Why not a loop of the manager?** The rules of problems are a client of the public API, which
 //!   applies the rights of each caller.
+//!
+//! An event is dropped if the receiver refuses it twice with a status 4xx, but accepts a notice
+//! that a message is missing. The statuses 408 and 429 are no refusals.
 
 mod kills;
 mod message;

@@ -3,6 +3,11 @@
 //! The pages, `skep problems` and the notifications all use these rules. The rules read only the
 //! public API with the rights of their caller, so they can reveal nothing else.
 //!
+//! A crash loop is two crashes within 30 minutes. It ends after twice the longest time between two
+//! crashes, and lasts at least five minutes. A kill for lack of memory ends with its task, or after
+//! 15 minutes. A refused connection lasts ten minutes. Crashes, kills and failing requests name a
+//! release if they begin within an hour after it.
+//!
 //! [`finding`] has the result of a rule. Each other file has the rules for one subject.
 
 mod backups;

@@ -21,6 +21,10 @@
 //!   the RPC signs the certificate directly, which takes less than a millisecond. So a join takes
 //!   only as long as one disk write.
 //!
+//! A certificate is valid from an hour before its creation, so clocks may differ. A node renews it
+//! after 50% to 80% of its life. With an expired one, the node can only request a new one for its
+//! known key.
+//!
 //! Read next: [`certificate`] (the contents of certificates), [`token`] (who may join), [`service`]
 //! (the RPCs), [`rotation`] (how the root is replaced), [`root`] (which roots are accepted).
 

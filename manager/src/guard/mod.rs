@@ -12,6 +12,11 @@
 //! - **Leader change.** Other records and the uses of tokens wait in memory for a common write
 //!   (`backlog`). A leader that fails loses them.
 //!
+//! On a shared network, a new alias, hostname or service name is refused if another stack answers
+//! to it, or if it begins with that stack's name and `_`. A wildcard domain excludes the names
+//! under another stack's wildcard. Each kind of audit record has its own room, so refusals displace
+//! no changes.
+//!
 //! `identity` finds the caller, and `login` has the rules of OpenID Connect.
 //! `needs` lists what a spec uses outside of its stack, and `neighbors`
 //! what it would take from other stacks. `hide` removes confidential values from specs, and `reports`

@@ -12,6 +12,11 @@
 //! - **Why does a spec pin the image id?** The digest of a manifest is known only after the layers
 //!   were compressed. With the id, a plan equals its deploy without that work.
 //!
+//! Copies go to managers first, because a worker should see only the images of its tasks. If the
+//! registry gives no image, a node's build never replaces a registry's image that a service runs.
+//! An image of workers then counts only if they all agree, and not with `--no-resolve-image`. An
+//! admin gets the images of other stacks last, and a token's image only outside of stacks.
+//!
 //! Read next: `meaning` and [`choice`] for the image of a name, `owners` for rights, [`records`] for
 //! the stored objects, [`usage`] and `removal` for their end, and `service/` for the calls and the repair.
 
