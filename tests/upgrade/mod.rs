@@ -20,7 +20,7 @@
 //!   `engine/bound-data.json`, a prune removes the data of services. Without
 //!   `engine/literal-paths.json`, no path of Docker is redirected. Without `bridges.json`, the
 //!   bridges use 172.30.0.1/16 and 172.29.0.1/16. Without `builder/`, its layers are removed.
-//! - **Logs** in `containers/`: it reads the lines up to the first new record, and removes JSON logs.
+//! - **Logs** in `containers/`: it reads up to the first new record, and removes JSON logs.
 //!
 //! Caches (`builder/`, the `catalog` of a volume's snapshots) start empty if they cannot be read.
 //! A daemon can only start and stop a container whose shim has another version of the protocol.
