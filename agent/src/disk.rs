@@ -15,6 +15,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags};
 use rustix::io::Errno;
+use skep_common::disk::file_error;
 use skep_proto::disk::{allocate, create_private_dir, replace, sync_parent, wipe};
 use skep_proto::model::{ClusterEpoch, NodeRole};
 
@@ -54,7 +55,7 @@ impl Files {
     /// If the directory or the key cannot be created or used.
     pub fn open(vault: &Vault, role: NodeRole) -> Result<Self, AgentError> {
         let dir = vault.data_dir().join("agent");
-        create_private_dir(&dir).map_err(|source| AgentError::Write { path: dir.clone(), source })?;
+        create_private_dir(&dir).map_err(file_error::<AgentError>("write", &dir))?;
         let key = list_key::load_or_create(vault, role == NodeRole::Manager)?;
         Ok(Self { dir, key, encoder: Arc::default() })
     }
@@ -68,7 +69,7 @@ impl Files {
         match read_bounded(&path) {
             Ok(bytes) => record::decode(&bytes, &self.key).map_err(|source| AgentError::Corrupt { path, source }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(TaskList::default()),
-            Err(source) => Err(AgentError::Read { path, source }),
+            Err(source) => Err(file_error("read", &path)(source)),
         }
     }
 
@@ -79,7 +80,7 @@ impl Files {
     pub(crate) fn write_list(&self, list: &record::EncodedList) -> Result<(), AgentError> {
         let path = self.list_path();
         let bytes = self.encoder.lock().encode(list, &self.key, &random());
-        exchange(&path, &bytes).map_err(|source| AgentError::Write { path, source })
+        exchange(&path, &bytes).map_err(file_error::<AgentError>("write", &path))
     }
 
     /// Returns an error if the disk has too little space to start a new task. Writing the task list
@@ -90,7 +91,7 @@ impl Files {
     pub fn check_room(&self) -> Result<(), AgentError> {
         let room = rustix::fs::statvfs(&self.dir)
             .map_or(u64::MAX, |disk| usable_blocks(disk.f_bfree, disk.f_bavail).saturating_mul(disk.f_frsize));
-        let full = || AgentError::Write { path: self.dir.clone(), source: io::Error::from(Errno::NOSPC) };
+        let full = || file_error("write", &self.dir)(io::Error::from(Errno::NOSPC));
         if room < ROOM_MIN { Err(full()) } else { Ok(()) }
     }
 
@@ -119,7 +120,7 @@ impl Files {
     pub(crate) fn write_managers(&self, managers: &[String]) -> Result<(), AgentError> {
         let path = self.managers_path();
         let text = serde_json::to_vec_pretty(managers).expect("a list of strings is always valid JSON");
-        replace(&path, &text, 0o600).map_err(|source| AgentError::Write { path, source })
+        replace(&path, &text, 0o600).map_err(file_error::<AgentError>("write", &path))
     }
 
     /// Reads the latest known cluster epoch. A damaged file is treated as missing, because the
@@ -137,7 +138,7 @@ impl Files {
     /// If the disk is full or broken. After an error, the old epoch is still there.
     pub(crate) fn write_epoch(&self, epoch: ClusterEpoch) -> Result<(), AgentError> {
         let path = self.epoch_path();
-        replace(&path, format!("{}\n", epoch.0).as_bytes(), 0o600).map_err(|source| AgentError::Write { path, source })
+        replace(&path, format!("{}\n", epoch.0).as_bytes(), 0o600).map_err(file_error::<AgentError>("write", &path))
     }
 
     /// Removes all files of the agent after the node has left the cluster.
@@ -146,7 +147,7 @@ impl Files {
     /// If the directory cannot be removed.
     pub fn remove(&self) -> Result<(), AgentError> {
         let path = self.dir.clone();
-        fs::remove_dir_all(&path).map_err(|source| AgentError::Write { path, source })
+        fs::remove_dir_all(&path).map_err(file_error::<AgentError>("write", &path))
     }
 
     fn list_path(&self) -> PathBuf {

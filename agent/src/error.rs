@@ -1,7 +1,6 @@
 //! Errors of the agent as a whole. An error of a single task is reported in the status of that
 //! task.
 
-use std::io;
 use std::path::PathBuf;
 
 use crate::identity::IdentityError;
@@ -12,24 +11,9 @@ use crate::vault::VaultError;
 /// The reason why an agent could not start or stop.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// A file cannot be read.
-    #[error("read {path}")]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
-    /// A file or directory cannot be written.
-    #[error("write {path}")]
-    Write {
-        /// The file or directory.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
+    /// A file or a directory cannot be used.
+    #[error(transparent)]
+    File(#[from] skep_common::disk::FileError),
     /// The task list is damaged.
     #[error(
         "read the task list {path}; move the file away and start the daemon again: it then removes this node's containers, and the \

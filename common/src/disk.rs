@@ -43,3 +43,20 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
 }
+
+/// A failed operation on a file or a directory.
+#[derive(Debug, thiserror::Error)]
+#[error("{action} {}", path.display())]
+pub struct FileError {
+    /// The operation, such as `read`.
+    pub action: &'static str,
+    /// The file or directory.
+    pub path: std::path::PathBuf,
+    /// The cause.
+    pub source: io::Error,
+}
+
+/// Returns a function that gives the cause of an error its operation and its path.
+pub fn file_error<'a, E: From<FileError>>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> E + 'a {
+    move |source| FileError { action, path: path.to_owned(), source }.into()
+}

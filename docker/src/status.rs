@@ -381,7 +381,7 @@ mod tests {
     #[test]
     fn skep_specific_errors_contain_all_their_causes() {
         let source = std::io::Error::other("disk is gone");
-        let error = VolumeError::File { action: "create", path: "/x".into(), source };
+        let error = VolumeError::File(skep_common::disk::FileError { action: "create", path: "/x".into(), source });
         check(error, 500, "failed to create /x: disk is gone");
         let unreachable = RegistryError::Unreachable { server: "x".into(), reason: "refused".into() };
         let pull = RegistryError::Pull { image: "x/y:1".into(), source: Arc::new(unreachable) };

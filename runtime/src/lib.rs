@@ -35,6 +35,7 @@ pub use container::{
     RuntimeConfig,
 };
 pub use lifecycle::{Runtime, RuntimeError};
+pub use rootfs::mounts::{MASKED_PATHS, READONLY_PATHS};
 pub use security::sys::raise_open_files;
 pub use shim::sys::set_terminal_size;
 pub use skep_common::{bpf, kernel};

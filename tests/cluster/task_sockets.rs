@@ -63,7 +63,7 @@ fn check_rights(machine: &Machine) {
         let reply = curl(machine, options, path);
         assert!(reply.starts_with("HTTP/1.1 403"), "{path}: {reply}");
     }
-    for method in ["Control/GetBackup", "Control/GetUnlockKey", "TaskAccess/WatchFiles", "Local/Info"] {
+    for method in ["Control/GetBackup", "Control/GetUnlockKey", "TaskAccess/GetTaskFiles", "Local/Info"] {
         let reply = curl(machine, "--http2-prior-knowledge -X POST", &format!("/skep.v1.{method}"));
         assert!(reply.contains("grpc-status: 7"), "{method}: {reply}");
     }

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use skep_image::registry::Credentials;
 use skep_proto::model::TaskId;
 use skep_proto::pb;
@@ -150,25 +151,35 @@ impl ManagerLink {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let mut session = self.session.subscribe();
-        loop {
-            let channel = session.borrow_and_update().1.clone();
-            let Some(channel) = channel else {
-                let _ = session.changed().await;
-                continue;
-            };
-            let result = tokio::select! {
-                result = call(TaskAccessClient::new(channel)) => result,
-                // If the manager hangs, the agent ends the session. Retry in the next session.
-                _ = session.changed() => continue,
-            };
-            match result {
-                Err(status) if status.code() != Code::FailedPrecondition => {
-                    tracing::debug!(%status, "the manager did not send the data of a task; will try again");
-                    sleep(RETRY_DELAY).await;
-                }
-                result => return result,
+        let is_final = |status: &Status| status.code() == Code::FailedPrecondition;
+        ask_leader(self.sessions(), |channel| call(TaskAccessClient::new(channel)), is_final).await
+    }
+}
+
+/// Repeats a call until a leader answers it.
+///
+/// # Errors
+/// If the leader refuses it with a status that `is_final`.
+pub async fn ask_leader<T, F: Future<Output = Result<T, Status>>>(
+    mut sessions: Sessions,
+    call: impl Fn(Channel) -> F,
+    is_final: fn(&Status) -> bool,
+) -> Result<T, Status> {
+    loop {
+        let channel = sessions.borrow_and_update().1.clone();
+        let attempt = async {
+            match OptionFuture::from(channel.map(&call)).await {
+                Some(Err(status)) if !is_final(&status) => tracing::debug!(%status, "the leader does not answer yet"),
+                Some(result) => return Some(result),
+                None => {}
             }
+            sleep(RETRY_DELAY).await;
+            None
+        };
+        tokio::select! {
+            result = attempt => if let Some(result) = result { return result },
+            // If the manager hangs, the agent ends the session. Retry in the next session.
+            Ok(()) = sessions.changed() => {}
         }
     }
 }

@@ -128,6 +128,19 @@ fn check_peer(connection: &CommonState, own: &Identity, expected: NodeId) -> io:
     }
 }
 
+/// Prepares a socket for blocking calls, which fail after this silence.
+///
+/// # Errors
+/// If the socket is closed.
+pub fn blocking_socket(socket: tokio::net::TcpStream, silence: std::time::Duration) -> io::Result<TcpStream> {
+    let socket = socket.into_std()?;
+    socket.set_nonblocking(false)?;
+    socket.set_nodelay(true)?;
+    socket.set_read_timeout(Some(silence))?;
+    socket.set_write_timeout(Some(silence))?;
+    Ok(socket)
+}
+
 #[cfg(test)]
 mod tests {
     use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};

@@ -6,6 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use skep_common::disk::file_error;
 use skep_proto::disk::{create_private_dir, replace};
 use skep_proto::model::NodeRole;
 
@@ -58,7 +59,7 @@ fn node_path(vault: &Vault) -> PathBuf {
 /// If the disk is full or broken.
 pub fn store(vault: &Vault, identity: &Identity) -> Result<(), IdentityError> {
     let dir = dir(vault.data_dir());
-    create_private_dir(&dir).map_err(|source| IdentityError::Write { path: dir.clone(), source })?;
+    create_private_dir(&dir).map_err(file_error::<IdentityError>("write", &dir))?;
     write(&dir.join("root.pem"), &identity.root, 0o644)?;
     let (guard, path) = (vault.lock(), node_path(vault));
     let form = if guard.seals() && identity.role == NodeRole::Manager {
@@ -184,9 +185,7 @@ pub fn remove(data_dir: &Path) -> Result<(), IdentityError> {
 #[expect(clippy::disallowed_methods, reason = "driver: owns the certificates' files")]
 fn unlink(path: &Path) -> Result<(), IdentityError> {
     match std::fs::remove_file(path) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(IdentityError::Write { path: path.to_owned(), source })
-        }
+        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(file_error("write", path)(source)),
         _ => Ok(()),
     }
 }
@@ -221,7 +220,7 @@ fn write_pair(
     path: &Path,
     (key, certificate): (&str, &str),
 ) -> Result<(), IdentityError> {
-    let failed = |source| IdentityError::Write { path: path.to_owned(), source };
+    let failed = file_error::<IdentityError>("write", path);
     let KeyForm::Sealed { exposed } = form else {
         return replace(path, format!("{key}{certificate}").as_bytes(), 0o600).map_err(failed);
     };
@@ -239,7 +238,7 @@ fn lines(text: &str) -> String {
 }
 
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), IdentityError> {
-    replace(path, text.as_bytes(), mode).map_err(|source| IdentityError::Write { path: path.to_owned(), source })
+    replace(path, text.as_bytes(), mode).map_err(file_error::<IdentityError>("write", path))
 }
 
 fn read(path: &Path) -> Result<Option<String>, IdentityError> {
@@ -247,7 +246,7 @@ fn read(path: &Path) -> Result<Option<String>, IdentityError> {
     match text {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(IdentityError::Read { path: path.to_owned(), source }),
+        Err(source) => Err(file_error("read", path)(source)),
     }
 }
 

@@ -1,7 +1,6 @@
 //! Errors of a node's identity.
 
 use std::error::Error;
-use std::io;
 use std::path::PathBuf;
 
 use skep_proto::model::token::TokenError;
@@ -91,24 +90,9 @@ pub enum IdentityError {
     /// The key or the signing request could not be created.
     #[error("create a key and a signing request")]
     Key(#[source] rcgen::Error),
-    /// A file cannot be read.
-    #[error("read {path}")]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
-    /// A file cannot be written.
-    #[error("write {path}")]
-    Write {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
+    /// A file or a directory cannot be used.
+    #[error(transparent)]
+    File(#[from] skep_common::disk::FileError),
 }
 
 impl IdentityError {

@@ -20,7 +20,7 @@ pub enum NodeEffect {
     /// machine's boot. The driver must do this before it executes the next effects, because the
     /// watchdogs of containers read this time.
     StoreContact(Duration),
-    /// Begin to serve log subscriptions, because a session has begun.
+    /// Give the connection to the executor, because a session has begun.
     SessionOpened,
     /// Store the epoch of the cluster.
     StoreEpoch(ClusterEpoch),

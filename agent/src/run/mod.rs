@@ -18,7 +18,7 @@
 //!   writes the task list. Containers continue to run. If a container ends later, the next daemon
 //!   reads its exit code from the runtime's files.
 //!
-//! An idle agent has one loop, one stream, a listener for log subscriptions, and a small future for
+//! An idle agent has one loop, one stream, the link for the calls of the leader, and a small future for
 //! each running task. It wakes up only to send heartbeats, and once a minute to check whether the
 //! machine's description has changed.
 //!

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use ring::rand::{SecureRandom, SystemRandom};
+use skep_common::disk::file_error;
 use skep_proto::disk::replace;
 use skep_proto::model::{Autolock, KeyId, UnlockKey};
 use skep_proto::seal::{self, KEY_LEN, NONCE_LEN, NodeKey};
@@ -61,7 +62,7 @@ impl Vault {
         let file = match read_bounded(&path) {
             Ok(bytes) => LockFile::decode(&bytes).map_err(|problem| VaultError::Damaged { path, problem })?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => LockFile::default(),
-            Err(source) => return Err(VaultError::Read { path, source }),
+            Err(source) => return Err(file_error("read", &path)(source)),
         };
         self.inner.lock().file = file;
         Ok(())
@@ -167,7 +168,7 @@ impl Vault {
         let mut inner = self.inner.lock();
         let path = self.path();
         match fs::remove_file(&path) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => return Err(VaultError::Write { path, source }),
+            Err(source) if source.kind() != io::ErrorKind::NotFound => return Err(file_error("write", &path)(source)),
             _ => *inner = VaultInner::default(),
         }
         Ok(())
@@ -185,7 +186,7 @@ impl Vault {
 
     fn write(&self, file: &LockFile) -> Result<(), VaultError> {
         let path = self.path();
-        replace(&path, &file.encode(), 0o600).map_err(|source| VaultError::Write { path, source })
+        replace(&path, &file.encode(), 0o600).map_err(file_error::<VaultError>("write", &path))
     }
 }
 

@@ -1,6 +1,5 @@
 //! Errors of the vault.
 
-use std::io;
 use std::path::PathBuf;
 
 use skep_proto::model::KeyId;
@@ -8,24 +7,9 @@ use skep_proto::model::KeyId;
 /// The reason why the vault could not be opened or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum VaultError {
-    /// The file cannot be read.
-    #[error("read {path}")]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
-    /// The file cannot be written.
-    #[error("write {path}")]
-    Write {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
+    /// A file or a directory cannot be used.
+    #[error(transparent)]
+    File(#[from] skep_common::disk::FileError),
     /// The file is damaged.
     #[error(
         "read the lock file {path}: {problem}; restore it from a backup of this machine, or remove the node from the swarm with `skep swarm leave --force`"

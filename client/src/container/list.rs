@@ -40,24 +40,6 @@ pub(crate) struct ContainersFlags {
     no_trunc: bool,
 }
 
-const FILTERS: [&str; 15] = [
-    "ancestor",
-    "before",
-    "exited",
-    "expose",
-    "health",
-    "id",
-    "is-task",
-    "isolation",
-    "label",
-    "name",
-    "network",
-    "publish",
-    "since",
-    "status",
-    "volume",
-];
-
 const COLUMNS: [Column; 8] = [
     Column { header: "CONTAINER ID", field: "ID" },
     Column { header: "IMAGE", field: "Image" },
@@ -80,7 +62,7 @@ pub(crate) fn name(container: &ContainerSummary) -> String {
 /// # Errors
 /// If a flag is invalid or the daemon returns an error.
 pub(crate) async fn run(client: &DockerClient, flags: &ContainersFlags) -> anyhow::Result<Exit> {
-    let filters = flags.list.filters(&FILTERS)?;
+    let filters = flags.list.filters(&skep_wire::bodies::CONTAINER_FILTERS)?;
     let last = if flags.latest { Some(1) } else { flags.last };
     let limit = last.map(|number| number.to_string()).unwrap_or_default();
     let request = ApiRequest::get("/containers/json", "").with_flag("all", flags.all).with_non_empty("limit", &limit);

@@ -95,7 +95,9 @@ impl SwarmUpgrade<'_> {
         let (checked, errors) = split_results(results);
         all(errors)?;
         let mut due: Vec<NodeMachine> = checked.into_iter().flatten().collect();
-        if !due.is_empty() && self.require_settled_data().await.is_err() {
+        // Once the versions differ, only the rest of the upgrade lets them continue.
+        let is_first = !due.is_empty() && nodes.windows(2).all(|pair| pair[0].version == pair[1].version);
+        if is_first && self.require_settled_data().await.is_err() {
             print("Waiting for the moves and restores of volumes.\n")?;
             until(self.flags.timeout, || self.require_settled_data()).await?;
         }

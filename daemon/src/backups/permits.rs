@@ -2,21 +2,17 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use skep_agent::executor::ask_leader;
 use skep_backup::{Repository, RepositoryKey, S3Request, S3Signer, S3Storage, Storage, StoredObject};
 use skep_proto::pb::backup_agent_client::BackupAgentClient;
 use skep_proto::pb::{self, BackupJobKind, TargetMethod};
-use tokio::time::sleep;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use super::targets::check_writer;
 use super::{RepoResult, Targets, refused};
-
-/// Delay before a call to the leader is repeated.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Asks the leader for the permits of one job in one target.
 #[derive(Clone)]
@@ -58,21 +54,8 @@ impl Targets {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut sessions = self.sessions.clone();
-        loop {
-            let channel = sessions.borrow_and_update().1.clone();
-            if let Some(channel) = channel {
-                tokio::select! {
-                    result = call(BackupAgentClient::new(channel)) => match result {
-                        Ok(reply) => return Ok(reply.into_inner()),
-                        Err(status) if is_refusal(&status) => return Err(refused(status.message())),
-                        Err(status) => tracing::debug!(%status, "the leader does not answer a backup job; will try again"),
-                    },
-                    _ = sessions.changed() => {}
-                }
-            }
-            sleep(RETRY_DELAY).await;
-        }
+        let asking = ask_leader(self.sessions.clone(), |channel| call(BackupAgentClient::new(channel)), is_refusal);
+        asking.await.map(Response::into_inner).map_err(|status| refused(status.message()))
     }
 
     /// Lets the leader take a snapshot of a volume before its removal. Returns `None` if it needs none.

@@ -6,7 +6,7 @@ use skep_engine::container::{ContainerDetails, ContainerError, ContainerState, C
 use skep_proto::model::TaskId;
 use skep_proto::pb;
 use skep_runtime::container::default_hostname;
-use skep_runtime::logs::{LogItem, LogQuery, Stream};
+use skep_runtime::logs::{LogLine, LogQuery, Stream};
 use skep_runtime::{Protocol, PublishedPort};
 use tokio_stream::iter;
 use tokio_stream::wrappers::ReceiverStream;
@@ -41,7 +41,7 @@ pub(crate) fn logs(
     let query = LogQuery { tail: usize::try_from(tail).ok(), since_ms: since, until_ms: 0, follow, stdout, stderr };
     let id = find(containers, &request.r#ref)?.id;
     let items = containers.logs(&id, query).map_err(|error| container_status(&error))?;
-    let lines = ReceiverStream::new(items).filter_map(|item| std::future::ready(line_message(item)));
+    let lines = ReceiverStream::new(items).map(line_message);
     Ok(Box::pin(lines.ready_chunks(LINES_MAX).map(|lines| Ok(pb::ContainerLogsReply { lines }))))
 }
 
@@ -56,15 +56,14 @@ fn find(containers: &Containers, reference: &str) -> Result<ContainerDetails, St
     found.map_err(|error| container_status(&error))
 }
 
-fn line_message(item: LogItem) -> Option<pb::LogLine> {
-    let LogItem::Line(line) = item else { return None };
-    Some(pb::LogLine {
+fn line_message(line: LogLine) -> pb::LogLine {
+    pb::LogLine {
         at: line.at_ms,
         stderr: line.stream == Stream::Stderr,
         data: line.bytes.into(),
         partial: line.partial,
         ..Default::default()
-    })
+    }
 }
 
 fn container_message(details: ContainerDetails) -> pb::Container {

@@ -9,8 +9,8 @@ use super::{Answer, blocking};
 use crate::call::{ApiConfig, Call, Reply, now_ns};
 use crate::error::HttpError;
 use crate::model::{
-    CONTAINER_FILTERS, ContainerFilter, ContainerSummary, ContainersPruned, FilterContext, container_inspect,
-    container_summary, with_confinement, with_paths,
+    ContainerFilter, ContainerSummary, ContainersPruned, FilterContext, container_inspect, container_summary,
+    with_confinement, with_paths,
 };
 use crate::request::{Filters, parse_moment};
 
@@ -22,7 +22,7 @@ routes! {
 
 async fn list(call: Call) -> Answer {
     let query = &call.query;
-    let filters = query.filters(&CONTAINER_FILTERS)?;
+    let filters = query.filters(&skep_wire::bodies::CONTAINER_FILTERS)?;
     let limit = query.optional("limit").map(|text| {
         let message = format!("strconv.Atoi: parsing {text:?}: invalid syntax");
         text.parse::<i64>().map_err(|_| HttpError::internal(message))

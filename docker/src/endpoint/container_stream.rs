@@ -10,7 +10,7 @@ use skep_engine::container::{ContainerDetails, ContainerError, Containers, WaitC
 use skep_engine::event::{EventKind, Events};
 use skep_runtime::Runtime;
 use skep_runtime::container::{ProgramStreams, StreamSelection};
-use skep_runtime::logs::{LogItem, LogLine, LogQuery};
+use skep_runtime::logs::{LogLine, LogQuery};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -106,9 +106,8 @@ async fn logs(call: Call) -> Answer {
     }
     let mut items = containers.logs(&container.id, request.query)?;
     Ok(call.stream(stream_type(call.version, request.has_frames), |sender| async move {
-        while let Some(item) = items.recv().await {
-            if let LogItem::Line(line) = item
-                && let Some(text) = request.line(&line)
+        while let Some(line) = items.recv().await {
+            if let Some(text) = request.line(&line)
                 && sender.send(text).await.is_err()
             {
                 return;
@@ -145,7 +144,7 @@ struct Attachment {
     container: ContainerDetails,
     log: LogRequest,
     /// The log lines that were written before the client attached, if the client wants them.
-    old_lines: Option<mpsc::Receiver<LogItem>>,
+    old_lines: Option<mpsc::Receiver<LogLine>>,
     /// A future that yields the program's streams as soon as the container runs. `None` if the
     /// client wants only the old log lines.
     started: Option<BoxFuture<'static, Result<ProgramStreams, ContainerError>>>,
@@ -207,14 +206,12 @@ impl Attachment {
 /// Sends the log lines that the container has written before the client attached.
 async fn send_lines(
     connection: &mut ClientConnection,
-    mut lines: mpsc::Receiver<LogItem>,
+    mut lines: mpsc::Receiver<LogLine>,
     request: &LogRequest,
 ) -> io::Result<()> {
     connection.wait_until_read().await;
-    while let Some(item) = lines.recv().await {
-        if let LogItem::Line(line) = item
-            && let Some(text) = request.line(&line)
-        {
+    while let Some(line) = lines.recv().await {
+        if let Some(text) = request.line(&line) {
             connection.write_all(&text).await?;
         }
     }

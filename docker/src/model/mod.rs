@@ -25,10 +25,9 @@ mod volume;
 
 pub(crate) use archive::path_header;
 pub(crate) use container::{
-    CONTAINER_FILTERS, ContainerFilter, CreateContext, FilterContext, PRIVATE_NETWORK, StatsSample, StoredRequest,
-    TopContext, check_name, container_config, container_inspect, container_stats, container_summary, created_sources,
-    host_line, log_details, log_text, network_request, process_table, resources, restart_policy, stop_timeout,
-    with_confinement, with_paths,
+    ContainerFilter, CreateContext, FilterContext, PRIVATE_NETWORK, StatsSample, StoredRequest, TopContext, check_name,
+    container_config, container_inspect, container_stats, container_summary, created_sources, host_line, log_details,
+    log_text, network_request, process_table, resources, restart_policy, stop_timeout, with_confinement, with_paths,
 };
 pub(crate) use event::{event_message, wants_event};
 pub(crate) use exec::{exec_spec, exec_terminal_size};

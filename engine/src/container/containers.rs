@@ -12,7 +12,7 @@ use skep_runtime::container::{
 };
 use skep_runtime::lifecycle::Hold;
 use skep_runtime::lifecycle::read_logs;
-use skep_runtime::logs::{LogItem, LogQuery};
+use skep_runtime::logs::{LogLine, LogQuery};
 use tokio::sync::mpsc;
 
 use super::change::UpdateRequest;
@@ -301,7 +301,7 @@ impl Containers {
     ///
     /// # Errors
     /// If there is no such container, or if its output is not stored.
-    pub fn logs(&self, reference: &str, query: LogQuery) -> Result<mpsc::Receiver<LogItem>, ContainerError> {
+    pub fn logs(&self, reference: &str, query: LogQuery) -> Result<mpsc::Receiver<LogLine>, ContainerError> {
         let container = self.engine.find(reference)?;
         let mut current = container.current();
         if current.record.config.spec.log == LogTarget::None {

@@ -88,7 +88,7 @@ impl DockerPaths {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
             content => content.and_then(|content| Ok(serde_json::from_slice(&content)?)),
         };
-        let literal = literal.map_err(|source| ContainerError::File { action: "read", path: file, source })?;
+        let literal = literal.map_err(skep_common::disk::file_error::<ContainerError>("read", &file))?;
         let (data_dir, socket) = (absolute(data_dir), absolute(run_dir).join("docker.sock"));
         Ok(Self { docker_root: DOCKER_ROOT.into(), data_dir, socket, literal: Mutex::new(literal) })
     }

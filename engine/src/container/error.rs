@@ -129,15 +129,7 @@ pub enum ContainerError {
     /// A network cannot be used.
     #[error(transparent)]
     Network(#[from] NetworksError),
-    /// A file operation failed.
-    #[error("{action} {}", path.display())]
-    File {
-        /// The failed operation, for example `write`.
-        action: &'static str,
-        /// Path of the file.
-        path: std::path::PathBuf,
-        /// The cause.
-        #[source]
-        source: std::io::Error,
-    },
+    /// A file or a directory cannot be used.
+    #[error(transparent)]
+    File(#[from] skep_common::disk::FileError),
 }

@@ -152,10 +152,13 @@ impl Engine {
         let terminal = current.terminal.as_ref().ok_or_else(|| ContainerError::Invalid {
             reason: format!("set the terminal size of exec {id}: it does not run, or has no terminal"),
         })?;
-        set_terminal_size(terminal.as_fd(), size).map_err(|source| ContainerError::File {
-            action: "set the size of",
-            path: format!("the terminal of exec {id}").into(),
-            source,
+        set_terminal_size(terminal.as_fd(), size).map_err(|source| {
+            skep_common::disk::FileError {
+                action: "set the size of",
+                path: format!("the terminal of exec {id}").into(),
+                source,
+            }
+            .into()
         })
     }
 }

@@ -273,7 +273,7 @@ fn sync_dir(dir: &Path) -> Result<(), ContainerError> {
 }
 
 fn file_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> ContainerError + 'a {
-    move |source| ContainerError::File { action, path: path.to_owned(), source }
+    skep_common::disk::file_error(action, path)
 }
 
 #[cfg(test)]

@@ -1,8 +1,5 @@
 //! Errors of networks.
 
-use std::io;
-use std::path::PathBuf;
-
 use ipnet::IpNet;
 use skep_network::NetworkError;
 
@@ -89,15 +86,7 @@ pub enum NetworksError {
     /// The runtime has refused the network.
     #[error(transparent)]
     Runtime(#[from] NetworkError),
-    /// A record could not be read or written.
-    #[error("{action} {}", path.display())]
-    File {
-        /// The failed operation, for example "write".
-        action: &'static str,
-        /// The file or directory.
-        path: PathBuf,
-        /// The error of the kernel.
-        #[source]
-        source: io::Error,
-    },
+    /// A file or a directory cannot be used.
+    #[error(transparent)]
+    File(#[from] skep_common::disk::FileError),
 }

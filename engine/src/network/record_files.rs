@@ -79,5 +79,5 @@ fn sync(dir: &Path) -> io::Result<()> {
 }
 
 fn file_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> NetworksError + 'a {
-    move |source| NetworksError::File { action, path: path.to_owned(), source }
+    skep_common::disk::file_error(action, path)
 }

@@ -32,7 +32,7 @@ pub(super) struct VolumesDir {
 }
 
 pub(super) fn file_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> VolumeError + 'a {
-    move |source| VolumeError::File { action, path: path.to_owned(), source }
+    skep_common::disk::file_error(action, path)
 }
 
 impl VolumesDir {

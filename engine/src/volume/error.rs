@@ -173,15 +173,7 @@ pub enum VolumeError {
         #[source]
         source: FilesError,
     },
-    /// A file operation failed.
-    #[error("{action} {}", path.display())]
-    File {
-        /// The failed operation, for example `create`.
-        action: &'static str,
-        /// Path of the file or directory.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
+    /// A file or a directory cannot be used.
+    #[error(transparent)]
+    File(#[from] skep_common::disk::FileError),
 }

@@ -54,14 +54,6 @@ impl AccessService {
         Self { store, links, own, stop, permits, attachments: Arc::default(), copies: Arc::default() }
     }
 
-    fn calling_node<T>(&self, request: &Request<T>) -> Result<NodeId, AccessError> {
-        Ok(Caller::of(request.extensions()).require_node(&self.store.read())?.node)
-    }
-
-    fn require_manager<T>(&self, request: &Request<T>) -> Result<(), AccessError> {
-        Ok(Caller::of(request.extensions()).require_manager(&self.store.read())?)
-    }
-
     fn take_permit(&self) -> Result<OwnedSemaphorePermit, AccessError> {
         Arc::clone(&self.permits).try_acquire_owned().map_err(|_| AccessError::Full { max: TUNNELS_MAX })
     }
@@ -155,7 +147,7 @@ impl TaskAccess for AccessService {
         &self,
         request: Request<pb::TaskFilesRequest>,
     ) -> Result<Response<Self::GetTaskFilesStream>, Status> {
-        let (node, request) = (self.calling_node(&request)?, request.into_inner());
+        let (node, request) = (self.store.calling_node(&request)?, request.into_inner());
         let task = TaskId::from_bytes(&request.task).map_err(AccessError::Id)?;
         let files = self.own_task(node, task)?.files(&self.store.read(), request.only_followed)?;
         Ok(Response::new(stream::iter(files).map(|file| file.map_err(Status::from)).boxed()))
@@ -165,18 +157,18 @@ impl TaskAccess for AccessService {
         &self,
         request: Request<pb::TaskLoginRequest>,
     ) -> Result<Response<pb::TaskLoginReply>, Status> {
-        let (node, request) = (self.calling_node(&request)?, request.into_inner());
+        let (node, request) = (self.store.calling_node(&request)?, request.into_inner());
         let task = TaskId::from_bytes(&request.task).map_err(AccessError::Id)?;
         let login = self.own_task(node, task)?.login(&request.registry);
         Ok(Response::new(pb::TaskLoginReply { login }))
     }
 
     async fn list_image_sources(&self, request: Request<pb::TaskImage>) -> Result<Response<pb::ImageSources>, Status> {
-        Ok(Response::new(self.image_sources(self.calling_node(&request)?, request.get_ref())?))
+        Ok(Response::new(self.image_sources(self.store.calling_node(&request)?, request.get_ref())?))
     }
 
     async fn copy_image(&self, request: Request<Parts>) -> Result<Response<Self::CopyImageStream>, Status> {
-        let node = self.calling_node(&request)?;
+        let node = self.store.calling_node(&request)?;
         self.open_copy(node, request.into_inner()).await
     }
 
@@ -184,7 +176,7 @@ impl TaskAccess for AccessService {
         &self,
         request: Request<pb::AttachmentRequest>,
     ) -> Result<Response<pb::AttachmentReply>, Status> {
-        let node = self.calling_node(&request)?;
+        let node = self.store.calling_node(&request)?;
         self.attachments
             .lock()
             .admit(node, sys::now(), ATTACHMENT_PRICE)
@@ -207,12 +199,12 @@ impl TaskAccess for AccessService {
     }
 
     async fn report_load(&self, request: Request<pb::LoadReport>) -> Result<Response<pb::Empty>, Status> {
-        self.store.record_load(self.calling_node(&request)?, request.get_ref(), sys::now());
+        self.store.record_load(self.store.calling_node(&request)?, request.get_ref(), sys::now());
         Ok(Response::new(pb::Empty {}))
     }
 
     async fn report_slow_start(&self, request: Request<pb::SlowStart>) -> Result<Response<pb::Empty>, Status> {
-        self.store.record_slow_start(self.calling_node(&request)?, request.get_ref());
+        self.store.record_slow_start(self.store.calling_node(&request)?, request.get_ref());
         Ok(Response::new(pb::Empty {}))
     }
 }
@@ -223,7 +215,7 @@ impl SecretImport for AccessService {
         &self,
         request: Request<pb::ImportSecretRequest>,
     ) -> Result<Response<pb::ImportSecretReply>, Status> {
-        let (node, id) = (self.calling_node(&request)?, ObjectId::new(sys::random_id()));
+        let (node, id) = (self.store.calling_node(&request)?, ObjectId::new(sys::random_id()));
         let secret = shorten(&request.get_ref().name, NAME_BYTES_MAX).to_string();
         let changes = super::secret_import::changes(&self.store.read(), node, request.into_inner(), id)?;
         let is_created = !changes.is_empty();
@@ -244,13 +236,13 @@ impl Tunnels for AccessService {
         &self,
         request: Request<pb::OneOffRequest>,
     ) -> Result<Response<Self::CreateOneOffStream>, Status> {
-        self.require_manager(&request)?;
+        self.store.require_manager(&request)?;
         let user = request.extensions().get::<ApiUser>().map(|user| user.name.clone()).unwrap_or_default();
         self.open_one_off(request.into_inner(), user).await.map(Response::new)
     }
 
     async fn get_tunnel_target(&self, request: Request<pb::RefRequest>) -> Result<Response<pb::TunnelTarget>, Status> {
-        self.require_manager(&request)?;
+        self.store.require_manager(&request)?;
         let word = &request.get_ref().r#ref;
         let service = self.store.read().service_by_name(word.split('.').next().unwrap_or_default()).map(|it| it.id);
         let _awake = self.store.wake_stack_of(service).await;
@@ -262,7 +254,7 @@ impl Tunnels for AccessService {
         &self,
         request: Request<pb::NetworkReportRequest>,
     ) -> Result<Response<pb::NetworkReport>, Status> {
-        self.require_manager(&request)?;
+        self.store.require_manager(&request)?;
         let node = NodeId::from_bytes(&request.get_ref().node).map_err(AccessError::Id)?;
         let asking = self
             .links
@@ -271,7 +263,7 @@ impl Tunnels for AccessService {
     }
 
     async fn test_ports(&self, request: Request<pb::PortTest>) -> Result<Response<pb::PortTestReply>, Status> {
-        self.require_manager(&request)?;
+        self.store.require_manager(&request)?;
         let (node, test) =
             (NodeId::from_bytes(&request.get_ref().node).map_err(AccessError::Id)?, request.into_inner());
         let asking = self.links.ask(node, NETWORK_REPORT_TIME_MAX, |mut it| async move { it.test_ports(test).await });
@@ -279,7 +271,7 @@ impl Tunnels for AccessService {
     }
 
     async fn open_tunnel(&self, request: Request<Parts>) -> Result<Response<Self::OpenTunnelStream>, Status> {
-        self.require_manager(&request)?;
+        self.store.require_manager(&request)?;
         let manager = match (Caller::of(request.extensions()), ForwardedBy::of(request.extensions())) {
             (Caller::Node(caller), _) => caller.node,
             (_, via) => via.map_or(self.own, |via| via.0),

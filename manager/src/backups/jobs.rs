@@ -119,6 +119,8 @@ fn obstacle(state: &State, job: &pb::BackupJob, silent: &BTreeSet<String>) -> Op
         is_lost.then(|| format!("node {host} has lost the restored copy; mount its disk, and repeat the restore"))
     } else if state.node(job.node_id()).is_none_or(|node| node.status.state == NodeState::Down) {
         Some(format!("node {host} is down or was removed"))
+    } else if let Some(gap) = state.node(job.node_id()).and_then(|node| node.description.version_gap()) {
+        Some(format!("node {host} {gap}"))
     } else if let Some(node) = returned.filter(|_| matches!(job.phase(), Phase::Queued | Phase::Running)) {
         Some(format!("node {} has returned, so its services keep their newer data", node.description.hostname))
     } else if super::unattended::is_withdrawn(state, job) {

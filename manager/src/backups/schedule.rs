@@ -208,8 +208,6 @@ fn snapshot_job(
     for (copy, record) in group {
         if state.node(node).is_none_or(|node| node.status.state == NodeState::Down) {
             job.error = format!("node {} is down or was removed", record.node_name);
-        } else if let Some(gap) = state.node(node).and_then(|node| node.description.version_gap()) {
-            job.error = format!("node {} {gap}", record.node_name);
         } else if copy.node(state).is_none() && copy.is_emptied(state) {
             job.error = format!("volume {} has lost all its files, and no task runs on it", record.volume);
         } else if state.is_given_up(&copy.claim) {

@@ -23,8 +23,8 @@ use super::records::RecordPlanner;
 use super::schedule::Errands;
 use super::settings::{self, AcmeChoice};
 use crate::store::certificates::{ACME_OFF, CertificateTable};
-use crate::store::{Change, ProposeError, Refusal, Store, Topics, Transaction};
-use crate::sys::{self, PlanningClock};
+use crate::store::{Change, ProposeError, Store, Topics, Transaction};
+use crate::sys::PlanningClock;
 
 const TOPICS: Topics = Topics { services: true, cluster: true, objects: true, ..Topics::NONE };
 
@@ -36,9 +36,6 @@ const WRITE_DELAY: Duration = Duration::from_millis(500);
 
 /// An order goes on after this time, because one stuck node must not let a certificate expire.
 const EDGES_TIME_MAX: Duration = Duration::from_secs(15);
-
-/// A change fails if other changes of its record overtake it so often.
-const WRITES_MAX: u32 = 5;
 
 /// Returns the directory of a swarm that has not chosen one. A variable with a wrong value must not
 /// lead to a public CA.
@@ -124,15 +121,7 @@ pub(super) async fn write<E: From<ProposeError>>(
     store: &Store,
     plan: impl Fn(&CertificateTable) -> Result<CertificateUpdate, E>,
 ) -> Result<(), E> {
-    let mut writes = 1;
-    loop {
-        let update = plan(&store.read().certificates)?;
-        if update == CertificateUpdate::default() {
-            return Ok(());
-        }
-        match store.propose(Transaction { changes: vec![Change::certificates(update)], at: sys::now() }).await {
-            Err(ProposeError::Refused(Refusal::Stale { .. })) if writes < WRITES_MAX => writes += 1,
-            result => return result.map(drop).map_err(E::from),
-        }
-    }
+    let changes =
+        |update| if update == CertificateUpdate::default() { Vec::new() } else { vec![Change::certificates(update)] };
+    store.write(|state| Ok((changes(plan(&state.certificates)?), ()))).await
 }

@@ -18,7 +18,7 @@ use super::{FollowError, login, news, pause, release, settings, steps, variables
 use crate::caller::{Caller, ForwardedBy};
 use crate::requests::confine::stack_mark;
 use crate::store::run::review::author;
-use crate::store::{Change, ProposeError, Refusal, State, Store, Transaction};
+use crate::store::{Change, State, Store};
 use crate::sys;
 
 /// A look without news is stored after this time. Until then, only the leader knows of it.
@@ -26,9 +26,6 @@ const STORED_LOOK_PERIOD: Duration = Duration::from_secs(120);
 
 /// The token of a step ends with its report, or after this time. A daemon gives up earlier.
 const TOKEN_LIFE: Duration = Duration::from_secs(2 * 3600);
-
-/// A call fails if other changes of its follower overtake it so often.
-const WRITES_MAX: u32 = 8;
 
 type RpcResult<T> = Result<Response<T>, Status>;
 type Planned<T> = Result<(Vec<Change>, T), FollowError>;
@@ -56,22 +53,14 @@ impl FollowService {
     }
 
     async fn write<T>(&self, plan: impl Fn(&State) -> Planned<T>) -> RpcResult<T> {
-        let mut writes = 1;
-        loop {
-            let (changes, reply) = plan(&self.store.read())?;
-            if changes.is_empty() {
-                return Ok(Response::new(reply));
-            }
-            match self.store.propose(Transaction { changes, at: sys::now() }).await {
-                Err(ProposeError::Refused(Refusal::Stale { .. })) if writes < WRITES_MAX => writes += 1,
-                Err(error) => return Err(FollowError::Write(error).into()),
-                Ok(_) => {
-                    // The barrier tells the follower's manager about the commit. If it fails, the change is still made.
-                    let _ = self.store.barrier().await;
-                    return Ok(Response::new(reply));
-                }
-            }
+        let mut has_changes = false;
+        let reply =
+            self.store.write(|state| plan(state).inspect(|(changes, _)| has_changes = !changes.is_empty())).await?;
+        if has_changes {
+            // The barrier tells the follower's manager about the commit. If it fails, the change is still made.
+            let _ = self.store.barrier().await;
         }
+        Ok(Response::new(reply))
     }
 }
 

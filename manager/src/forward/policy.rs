@@ -21,6 +21,20 @@ const ANSWERED_BY_ALL: [(&str, &str); 3] = [
     (rights_server::SERVICE_NAME, "ListLoginPages"),
 ];
 
+/// The services of users. Only managers may call them, and the leader first confirms its leadership.
+const FOR_USERS: [&str; 10] = [
+    backups_server::SERVICE_NAME,
+    certificates_server::SERVICE_NAME,
+    cluster_images_server::SERVICE_NAME,
+    control_server::SERVICE_NAME,
+    followers_server::SERVICE_NAME,
+    history_server::SERVICE_NAME,
+    rights_server::SERVICE_NAME,
+    routes_server::SERVICE_NAME,
+    tunnels_server::SERVICE_NAME,
+    volumes_server::SERVICE_NAME,
+];
+
 /// The leader, with its address from the cluster state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaderTarget {
@@ -51,23 +65,9 @@ pub enum CallRoute {
 #[must_use]
 pub fn needs_leader(path: &str) -> bool {
     let (service, method) = parts(path);
-    let leaders = [
-        audit_intake_server::SERVICE_NAME,
-        rights_server::SERVICE_NAME,
-        routes_server::SERVICE_NAME,
-        authority_server::SERVICE_NAME,
-        ca_server::SERVICE_NAME,
-        certificates_server::SERVICE_NAME,
-        backups_server::SERVICE_NAME,
-        cluster_images_server::SERVICE_NAME,
-        control_server::SERVICE_NAME,
-        followers_server::SERVICE_NAME,
-        history_server::SERVICE_NAME,
-        membership_server::SERVICE_NAME,
-        tunnels_server::SERVICE_NAME,
-        volumes_server::SERVICE_NAME,
-    ];
-    leaders.contains(&service) && !ANSWERED_BY_ALL.contains(&(service, method))
+    let others = [audit_intake_server::SERVICE_NAME, authority_server::SERVICE_NAME];
+    (FOR_USERS.contains(&service) || others.contains(&service) || is_small(path))
+        && !ANSWERED_BY_ALL.contains(&(service, method))
 }
 
 /// Returns whether the call is read-only, based on its method name. A read-only call is always safe
@@ -92,20 +92,7 @@ pub fn allows_stale_read(path: &str) -> bool {
 /// checked against the caller's current rights.
 #[must_use]
 pub(crate) fn needs_linearizable_read(path: &str) -> bool {
-    [
-        certificates_server::SERVICE_NAME,
-        backups_server::SERVICE_NAME,
-        cluster_images_server::SERVICE_NAME,
-        control_server::SERVICE_NAME,
-        followers_server::SERVICE_NAME,
-        history_server::SERVICE_NAME,
-        rights_server::SERVICE_NAME,
-        routes_server::SERVICE_NAME,
-        tunnels_server::SERVICE_NAME,
-        volumes_server::SERVICE_NAME,
-    ]
-    .contains(&parts(path).0)
-        || is_read_only(path)
+    FOR_USERS.contains(&parts(path).0) || is_read_only(path)
 }
 
 /// Returns whether the call's request is always a single small message. This is true for all
@@ -126,20 +113,7 @@ pub fn check_caller(caller: Caller, path: &str) -> Result<(), CallerError> {
     let (service, method) = parts(path);
     let is_open = service == ca_server::SERVICE_NAME && ["GetRoot", "Join", "Withdraw"].contains(&method);
     let renews = (service, method) == (ca_server::SERVICE_NAME, "Renew");
-    let is_managers = [
-        rights_server::SERVICE_NAME,
-        routes_server::SERVICE_NAME,
-        certificates_server::SERVICE_NAME,
-        backups_server::SERVICE_NAME,
-        cluster_images_server::SERVICE_NAME,
-        control_server::SERVICE_NAME,
-        followers_server::SERVICE_NAME,
-        history_server::SERVICE_NAME,
-        authority_server::SERVICE_NAME,
-        tunnels_server::SERVICE_NAME,
-        volumes_server::SERVICE_NAME,
-    ]
-    .contains(&service);
+    let is_managers = FOR_USERS.contains(&service) || service == authority_server::SERVICE_NAME;
     match caller {
         Caller::Anonymous if !is_open => Err(CallerError::Anonymous),
         Caller::Expired(CertifiedNode { node, .. }) if !is_open && !renews => Err(CallerError::Expired { node }),

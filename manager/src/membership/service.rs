@@ -17,16 +17,12 @@ use crate::feature::{ManagerLevels, check_peer};
 use crate::group::Group;
 use crate::net::Dialer;
 use crate::proof::{Claim, proof};
-use crate::store::{Change, EpochClaim, ProposeError, Refusal, State, Store, Transaction};
-use crate::sys;
+use crate::store::{Change, EpochClaim, State, Store};
 use crate::sys::Consensus;
 
 /// Maximum time that a call waits for the membership loop to complete a change. This time is long
 /// enough for several elections.
 const DONE_TIME_MAX: Duration = Duration::from_secs(15);
-
-/// Maximum number of attempts to write a node object if there are write conflicts.
-const TRIES_MAX: u32 = 8;
 
 /// Maximum time to wait for a new manager to confirm its identity at its address.
 const PROBE_TIME_MAX: Duration = Duration::from_secs(3);
@@ -130,17 +126,7 @@ impl MembershipService {
         &self,
         change: impl Fn(&State) -> Result<Option<Change>, MembershipError>,
     ) -> Result<(), MembershipError> {
-        let mut tries = 0;
-        loop {
-            tries += 1;
-            let Some(change) = change(&self.store.read())? else { return Ok(()) };
-            let written = self.store.propose(Transaction { changes: vec![change], at: sys::now() }).await;
-            match written {
-                Ok(_) => return Ok(()),
-                Err(ProposeError::Refused(Refusal::Stale { .. })) if tries < TRIES_MAX => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
+        self.store.write(|state| Ok((Vec::from_iter(change(state)?), ()))).await
     }
 
     /// Waits until `condition` returns true for the Raft group and the state. The membership loop makes

@@ -20,7 +20,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::caller::Caller;
 use crate::store::{Store, Topics};
 use crate::sys;
 
@@ -138,7 +137,7 @@ impl node_links_server::NodeLinks for NodeLinks {
         &self,
         request: Request<Streaming<pb::LinkPart>>,
     ) -> Result<Response<Self::OpenLinkStream>, Status> {
-        let node = Caller::of(request.extensions()).require_node(&self.store.read())?.node;
+        let node = self.store.calling_node(&request)?;
         let ((writer, parts), ended) = (node_link::outgoing(), CancellationToken::new());
         let inbound = request.into_inner().take_until(ended.clone().cancelled_owned());
         let mut socket = Some(TokioIo::new(node_link::socket(Box::pin(inbound), writer)));

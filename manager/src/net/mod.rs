@@ -40,4 +40,4 @@ pub use client::Dialer;
 pub use error::{DialError, NetError};
 pub use links::{NodeFailure, NodeLinks};
 pub use run::{Listener, RequestHandler};
-pub use tls::{TlsSlot, client_config, server_config, verify_chain, verify_chain_as};
+pub use tls::{TlsSlot, client_config, server_config};

@@ -7,27 +7,11 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{ClientConfig, DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
 use rustls_pki_types::{CertificateDer, UnixTime};
-use skep_proto::model::Moment;
 use skep_proto::tls::{ALPN, TlsError, identity, nearest_valid_time, provider, root_store};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
 use super::error::NetError;
-use crate::caller::MANAGER_OU;
-
-/// Returns whether a manager's certificate chain can be verified with one of these root
-/// certificates.
-#[must_use]
-pub fn verify_chain(chain: &str, roots: &str, now: Moment) -> bool {
-    verify_chain_as(MANAGER_OU, chain, roots, now)
-}
-
-/// Like [`verify_chain`], but for any organizational unit (OU), not only for managers. The
-/// certificate must contain `ou` as a server name.
-#[must_use]
-pub fn verify_chain_as(ou: &'static str, chain: &str, roots: &str, now: Moment) -> bool {
-    skep_proto::proof::verify_chain(ou, chain, roots, now)
-}
 
 /// Returns the server's configuration. Clients may connect without a certificate. If a client sends
 /// a certificate, that certificate must be signed by the root.

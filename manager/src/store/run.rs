@@ -17,6 +17,8 @@ mod trust_mismatch;
 pub(super) mod turns;
 mod usage;
 
+use super::Change;
+use crate::caller::{Caller, CallerError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,6 +47,9 @@ pub use publish::{Subscription, Watch};
 pub use recent_changes::ChangedTasks;
 pub use snapshot::{SnapshotReader, SnapshotReplaced};
 pub use trust_mismatch::OutdatedRoot;
+
+/// A write fails after this many proposals that were computed from outdated objects.
+const TRIES_MAX: usize = 10;
 
 /// Maximum number of proposals that wait to be written to the Raft log. Raft takes thousands of
 /// proposals in one batch, so the queue fills up only if the disk does not respond. Further
@@ -257,6 +262,35 @@ impl Store {
         let results = self.propose_all(vec![transaction]).await?;
         let result = results.into_iter().next().expect("each transaction has a result");
         result.map_err(ProposeError::from)
+    }
+
+    /// Stores the changes that `plan` computes from the state, if there are any, and returns its other result. Plans
+    /// again if an object has changed meanwhile.
+    pub(crate) async fn write<T, E: From<ProposeError>>(
+        &self,
+        mut plan: impl FnMut(&State) -> Result<(Vec<Change>, T), E>,
+    ) -> Result<T, E> {
+        let mut tries = 1;
+        loop {
+            let (changes, result) = plan(&self.read())?;
+            if changes.is_empty() {
+                return Ok(result);
+            }
+            match self.propose(Transaction { changes, at: crate::sys::now() }).await {
+                Err(ProposeError::Refused(Refusal::Stale { .. })) if tries < TRIES_MAX => tries += 1,
+                proposed => return Ok(proposed.map(|_| result)?),
+            }
+        }
+    }
+
+    /// Returns the node that has made a call.
+    pub(crate) fn calling_node<T>(&self, request: &tonic::Request<T>) -> Result<NodeId, CallerError> {
+        Ok(Caller::of(request.extensions()).require_node(&self.read())?.node)
+    }
+
+    /// Checks that a manager has made a call, or a user of its socket.
+    pub(crate) fn require_manager<T>(&self, request: &tonic::Request<T>) -> Result<(), CallerError> {
+        Caller::of(request.extensions()).require_manager(&self.read())
     }
 
     /// Waits until the state contains everything that any manager acknowledged before the call.

@@ -39,5 +39,5 @@ pub use run::run;
 pub use service::VolumeService;
 pub use start::start;
 
-pub use crate::policy::volume_orders as orders;
+pub use crate::policy::volume_orders;
 pub(crate) use crate::requests::{Handover, HandoverJudge, check_room};

@@ -18,20 +18,16 @@ use super::listing::{VolumeUsages, cluster_volumes, move_entry};
 use super::removal::{VolumeAction, VolumeChange};
 use super::start::{AbleNodes, MoveSizes, start, start_with_sizes};
 use super::{HandoverJudge, MoveError};
-use crate::caller::Caller;
 use crate::guard::UserCall;
 use crate::limits::VOLUME_REPORT_PRICE;
 use crate::net::NodeLinks;
 use crate::rate_limit::RateLimit;
 use crate::requests::FreeDisks;
-use crate::store::{Change, ProposeError, Refusal, State, Store, Transaction};
+use crate::store::{Change, State, Store};
 use crate::sys;
 
 /// A listing shows no sizes for the nodes that have not answered after this time.
 const USAGE_TIME_MAX: Duration = Duration::from_secs(10);
-
-/// A call fails after this many proposals that were computed from an outdated move.
-const TRIES_MAX: usize = 10;
 
 /// The gRPC services `Volumes` and `VolumeAgent`.
 #[derive(Clone, Debug)]
@@ -48,14 +44,6 @@ impl VolumeService {
         Self { store, links, asking: Arc::default(), reports: Arc::default() }
     }
 
-    fn calling_node<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
-        Ok(Caller::of(request.extensions()).require_node(&self.store.read())?.node)
-    }
-
-    fn require_manager<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        Ok(Caller::of(request.extensions()).require_manager(&self.store.read())?)
-    }
-
     fn able_nodes(&self) -> AbleNodes {
         self.links.linked().into_keys().collect()
     }
@@ -63,23 +51,12 @@ impl VolumeService {
     /// Stores the moves that `plan` returns in one transaction. Plans again if one of them has changed
     /// meanwhile.
     async fn write(&self, plan: impl Fn(&State) -> Vec<VolumeMove>) -> Result<Vec<VolumeMove>, MoveError> {
-        let mut tries = 1;
-        loop {
-            let moves = plan(&self.store.read());
-            match self.propose(moves.iter()).await {
-                Err(ProposeError::Refused(Refusal::Stale { .. })) if tries < TRIES_MAX => tries += 1,
-                proposed => return Ok(proposed.map(|()| moves)?),
-            }
-        }
-    }
-
-    async fn propose(&self, moves: impl Iterator<Item = &VolumeMove>) -> Result<(), ProposeError> {
-        let changes: Vec<Change> = moves.map(|it| Change::SetVolumeMove(Box::new(it.clone()))).collect();
-        if changes.is_empty() {
-            Ok(())
-        } else {
-            self.store.propose(Transaction { changes, at: sys::now() }).await.map(drop)
-        }
+        self.store
+            .write(|state| {
+                let moves = plan(state);
+                Ok((moves.iter().map(|it| Change::SetVolumeMove(Box::new(it.clone()))).collect(), moves))
+            })
+            .await
     }
 
     fn reply(&self, moves: &[VolumeMove], staying: Vec<String>) -> Response<pb::VolumeMoves> {
@@ -113,7 +90,7 @@ impl Volumes for VolumeService {
         &self,
         request: Request<pb::ListClusterVolumesRequest>,
     ) -> Result<Response<pb::ClusterVolumes>, Status> {
-        self.require_manager(&request)?;
+        self.store.require_manager(&request)?;
         let usages = if request.get_ref().with_usage {
             self.ask_for_usage(self.able_nodes()).await
         } else {
@@ -126,7 +103,7 @@ impl Volumes for VolumeService {
         &self,
         request: Request<pb::MoveVolumesRequest>,
     ) -> Result<Response<pb::VolumeMoves>, Status> {
-        self.require_manager(&request)?;
+        self.store.require_manager(&request)?;
         let able = self.able_nodes();
         let (mut moves, mut staying) = start(&self.store.read(), request.get_ref(), &able, sys::seed())?;
         // The sizes matter only if the managers have a choice.
@@ -138,9 +115,8 @@ impl Volumes for VolumeService {
             let sizes = MoveSizes { volumes, free: FreeDisks::of(&state, &self.store.leader_state()) };
             (moves, staying) = start_with_sizes(&state, request.get_ref(), &able, sizes, sys::seed())?;
         }
-        let new = || moves.iter().filter(|it| it.version == 0);
-        self.propose(new()).await.map_err(MoveError::Write)?;
-        new().for_each(|it| tracing::info!(volumes = ?it.volumes, source = %it.source, target = %it.target, "a move of volumes begins"));
+        let new = self.write(|_| moves.iter().filter(|it| it.version == 0).cloned().collect()).await?;
+        new.iter().for_each(|it| tracing::info!(volumes = ?it.volumes, source = %it.source, target = %it.target, "a move of volumes begins"));
         Ok(self.reply(&moves, staying))
     }
 
@@ -148,7 +124,7 @@ impl Volumes for VolumeService {
         &self,
         request: Request<pb::ListVolumeMovesRequest>,
     ) -> Result<Response<pb::VolumeMoves>, Status> {
-        self.require_manager(&request)?;
+        self.store.require_manager(&request)?;
         let moves: Vec<_> = self.store.read().nodes().flat_map(|node| node.status.volume_moves.clone()).collect();
         Ok(self.reply(&moves, Vec::new()))
     }
@@ -157,7 +133,7 @@ impl Volumes for VolumeService {
         &self,
         request: Request<pb::CancelVolumeMovesRequest>,
     ) -> Result<Response<pb::VolumeMoves>, Status> {
-        self.require_manager(&request)?;
+        self.store.require_manager(&request)?;
         let volume = request.into_inner().volume;
         let cancel = |state: &State| {
             let open = state.volume_moves().filter(|it| !it.has_ended() && it.volumes.contains(&volume));
@@ -173,7 +149,7 @@ impl Volumes for VolumeService {
         &self,
         request: Request<pb::RemoveClusterVolumeRequest>,
     ) -> Result<Response<pb::ClusterVolumes>, Status> {
-        self.require_manager(&request)?;
+        self.store.require_manager(&request)?;
         let call = UserCall::of(&request);
         let change = VolumeChange { action: VolumeAction::Remove, request: request.into_inner() };
         self.change(&call, &change).await.map(Response::new)
@@ -183,7 +159,7 @@ impl Volumes for VolumeService {
         &self,
         request: Request<pb::RestoreClusterVolumeRequest>,
     ) -> Result<Response<pb::ClusterVolumes>, Status> {
-        self.require_manager(&request)?;
+        self.store.require_manager(&request)?;
         let (call, pb::RestoreClusterVolumeRequest { volume, node }) = (UserCall::of(&request), request.into_inner());
         let request = pb::RemoveClusterVolumeRequest { volume, node, ..Default::default() };
         self.change(&call, &VolumeChange { action: VolumeAction::Restore, request }).await.map(Response::new)
@@ -193,7 +169,7 @@ impl Volumes for VolumeService {
         &self,
         request: Request<pb::ListStackVolumesRequest>,
     ) -> Result<Response<pb::StackVolumes>, Status> {
-        self.require_manager(&request)?;
+        self.store.require_manager(&request)?;
         Ok(Response::new(self.stack_volumes(&request.get_ref().stack).await))
     }
 }
@@ -204,7 +180,7 @@ impl VolumeAgent for VolumeService {
         &self,
         request: Request<pb::VolumeMoveReport>,
     ) -> Result<Response<pb::VolumeReportReply>, Status> {
-        let (node, report) = (self.calling_node(&request)?, request.into_inner());
+        let (node, report) = (self.store.calling_node(&request)?, request.into_inner());
         if !self.reports.lock().admit(node, sys::now(), VOLUME_REPORT_PRICE) {
             return Err(MoveError::TooFrequent.into());
         }

@@ -14,8 +14,8 @@ use skep_proto::pb;
 
 use super::advance::{STALL_MAX, advance, after_report};
 use super::listing::cluster_volumes;
-use super::orders;
 use super::start::start;
+use super::volume_orders;
 use crate::fixture::{World, node_id, spec};
 use crate::scheduler::SchedulePlan;
 use crate::store::{Change, ChangedObjects, State, Transaction};
@@ -141,7 +141,7 @@ impl MoveBed {
         if self.world.state.node(node_id(node)).is_none_or(|node| node.status.state == NodeState::Down) {
             return;
         }
-        let orders = orders(&self.world.state, node_id(node)).orders.into_iter();
+        let orders = volume_orders(&self.world.state, node_id(node)).orders.into_iter();
         let moves: Vec<VolumeMove> = orders.map(|order| order.state.unwrap().try_into().unwrap()).collect();
         let is_open = |name| moves.iter().any(|it| it.phase != MovePhase::Failed && it.volumes.contains(name));
         for ((at, name), copy) in &self.disks.clone() {

@@ -348,7 +348,7 @@ pub(crate) fn read_state(run_dir: &Path) -> Result<ShimState, RuntimeError> {
 }
 
 pub(crate) fn file_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> RuntimeError + 'a {
-    move |source| RuntimeError::File { action, path: path.to_owned(), source }
+    skep_common::disk::file_error(action, path)
 }
 
 /// Returns the number of the signal that asks the program to stop.

@@ -1,7 +1,6 @@
 //! Errors of the container runtime.
 
 use std::io;
-use std::path::PathBuf;
 
 use skep_image::ImageError;
 use skep_network::NetworkError;
@@ -143,17 +142,9 @@ pub enum RuntimeError {
         #[source]
         source: CgroupError,
     },
-    /// A file operation failed.
-    #[error("{action} {}", path.display())]
-    File {
-        /// The failed operation, for example `write`.
-        action: &'static str,
-        /// Path of the file or directory.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
+    /// A file or a directory cannot be used.
+    #[error(transparent)]
+    File(#[from] skep_common::disk::FileError),
     /// The shim could not be started.
     #[error("start the shim of container {id}")]
     Spawn {

@@ -8,13 +8,10 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use tokio::sync::mpsc;
-
 use super::runtime::Runtime;
-use super::{RuntimeError, adopt, end, log_stream};
+use super::{RuntimeError, adopt, end};
 use crate::container::ContainerId;
 use crate::logs::directory::{FilePosition, log_files};
-use crate::logs::{LogItem, LogQuery};
 
 /// Returns the directory that contains all kept logs.
 pub(super) fn kept_logs_dir(data_dir: &Path) -> PathBuf {
@@ -62,12 +59,6 @@ impl Runtime {
         names.into_iter().filter_map(|name| ContainerId::new(name).ok()).collect()
     }
 
-    /// Reads a log of [`Self::kept_logs`], oldest line first. Must be called on a tokio runtime.
-    #[must_use]
-    pub fn read_kept_log(&self, id: &ContainerId, query: LogQuery) -> mpsc::Receiver<LogItem> {
-        log_stream::read_logs(self.kept_log_dir(id), query, std::future::ready(()))
-    }
-
     /// Removes a log of [`Self::kept_logs`]. A missing log is not an error.
     ///
     /// # Errors
@@ -80,8 +71,8 @@ impl Runtime {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logs::codec;
     use crate::logs::file::{LogReader, file_numbers};
+    use crate::logs::{LogQuery, codec};
 
     #[test]
     fn log_of_a_second_reboot_follows_the_kept_log() {

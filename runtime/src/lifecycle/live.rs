@@ -12,7 +12,7 @@ use crate::container::{
     ContainerId, ExecSpec, ProcessInfo, ProgramStreams, ResourceUsage, Resources, RunningExec, StreamSelection,
     TerminalSize,
 };
-use crate::logs::{LogItem, LogQuery};
+use crate::logs::{LogLine, LogQuery};
 
 impl Runtime {
     /// Connects a client to the standard streams of the container's program. A client that connects
@@ -109,6 +109,6 @@ pub fn read_logs(
     dir: PathBuf,
     query: LogQuery,
     ended: impl Future<Output = ()> + Send + 'static,
-) -> mpsc::Receiver<LogItem> {
+) -> mpsc::Receiver<LogLine> {
     log_stream::read_logs(dir, query, ended)
 }

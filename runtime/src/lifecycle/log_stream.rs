@@ -11,7 +11,7 @@ use super::end;
 use super::registry::Container;
 use super::runtime::Runtime;
 use crate::logs::file::LogReader;
-use crate::logs::{LogItem, LogQuery};
+use crate::logs::{LogLine, LogQuery};
 use crate::shim::state::now_ms;
 
 /// Maximum number of lines that are kept in memory for a slow reader. Later lines stay in the log
@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 
 /// Sends the log of a container to the returned receiver. If `query.follow` is set, the stream ends
 /// when the container ends.
-pub(crate) fn logs(container: Arc<Container>, query: LogQuery) -> mpsc::Receiver<LogItem> {
+pub(crate) fn logs(container: Arc<Container>, query: LogQuery) -> mpsc::Receiver<LogLine> {
     let dir = container.dirs.logs(&container.record.spec);
     read_logs(dir, query, async move { drop(end::wait_for_exit(&container).await) })
 }
@@ -36,7 +36,7 @@ pub(crate) fn read_logs(
     dir: PathBuf,
     query: LogQuery,
     ended: impl Future<Output = ()> + Send + 'static,
-) -> mpsc::Receiver<LogItem> {
+) -> mpsc::Receiver<LogLine> {
     let (sender, receiver) = mpsc::channel(LINES_MAX);
     tokio::spawn(async move { read(dir, query, pin!(ended), &sender).await });
     receiver
@@ -46,10 +46,10 @@ async fn read(
     dir: PathBuf,
     query: LogQuery,
     mut ended: Pin<&mut (impl Future<Output = ()> + Send)>,
-    sender: &mpsc::Sender<LogItem>,
+    sender: &mpsc::Sender<LogLine>,
 ) {
     let mut reader = Runtime::blocking(move || LogReader::open(&dir, query)).await;
-    let (mut is_behind, mut has_ended) = (true, false);
+    let mut has_ended = false;
     loop {
         // First check whether the container has ended, and then read. In the opposite order, lines
         // written just before the exit could be missed.
@@ -64,9 +64,6 @@ async fn read(
         match lines.is_empty() {
             true if last => return,
             true => {
-                if std::mem::take(&mut is_behind) && sender.send(LogItem::CaughtUp).await.is_err() {
-                    return;
-                }
                 tokio::select! {
                     () = tokio::time::sleep(PAUSE) => {}
                     () = ended.as_mut() => has_ended = true,
@@ -75,7 +72,7 @@ async fn read(
             }
             false => {
                 for line in lines {
-                    if sender.send(LogItem::Line(line)).await.is_err() {
+                    if sender.send(line).await.is_err() {
                         return;
                     }
                 }

@@ -27,7 +27,7 @@ use crate::container::{
     ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, RuntimeConfig, STOP_GRACE_MAX,
 };
 use crate::keeper::Keeper;
-use crate::logs::{LogItem, LogQuery};
+use crate::logs::{LogLine, LogQuery};
 use crate::security::modules::SecurityModules;
 use crate::shim::protocol::{Failure, ShimReply, ShimRequest};
 use crate::watchdog;
@@ -350,7 +350,7 @@ impl Runtime {
     ///
     /// # Errors
     /// [`RuntimeError::NotFound`].
-    pub fn logs(&self, id: &ContainerId, query: LogQuery) -> Result<mpsc::Receiver<LogItem>, RuntimeError> {
+    pub fn logs(&self, id: &ContainerId, query: LogQuery) -> Result<mpsc::Receiver<LogLine>, RuntimeError> {
         Ok(log_stream::logs(self.registry.get(id)?, query))
     }
 }

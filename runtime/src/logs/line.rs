@@ -33,15 +33,6 @@ impl LogLine {
     }
 }
 
-/// An item of a log stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LogItem {
-    /// A line.
-    Line(LogLine),
-    /// All existing lines were sent. Only readers in follow mode get this item.
-    CaughtUp,
-}
-
 /// Selects lines of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogQuery {

@@ -42,4 +42,4 @@ pub mod tag;
 pub use codec::{FileLimits, LineSplitter};
 pub use config::{JsonFile, LogConfig, LogOptionError, ReceiverConfig, SyslogConfig, SyslogFormat, SyslogServer};
 pub use directory::paths_in_order;
-pub use line::{LogItem, LogLine, LogQuery, Stream};
+pub use line::{LogLine, LogQuery, Stream};

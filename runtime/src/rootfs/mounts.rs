@@ -217,7 +217,7 @@ const LINKS: [(&str, &str); 6] = [
 
 /// Paths that are hidden, because programs could use these paths to inspect or control the machine.
 /// *Source:* Docker's `MaskedPaths`.
-const MASKED_PATHS: [&str; 12] = [
+pub const MASKED_PATHS: [&str; 12] = [
     "/proc/asound",
     "/proc/acpi",
     "/proc/interrupts",
@@ -228,8 +228,8 @@ const MASKED_PATHS: [&str; 12] = [
     "/proc/timer_stats",
     "/proc/sched_debug",
     "/proc/scsi",
-    "/sys/devices/virtual/powercap",
     "/sys/firmware",
+    "/sys/devices/virtual/powercap",
 ];
 
 /// Kernel parameters that let every user of the container send pings and listen on ports below
@@ -244,7 +244,7 @@ const PARAMETERS: [(&str, &str); 2] =
 const FORWARDING: (&str, &str) = ("/proc/sys/net/ipv4/ip_forward", "1");
 
 /// Paths that are made read-only. *Source:* Docker's `ReadonlyPaths`.
-const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
+pub const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
 /// Returns all steps that run in the new root, in order. Outer filesystems are mounted before inner
 /// ones. Kernel parameters are written before their directory becomes read-only. Devices are

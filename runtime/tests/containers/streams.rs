@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use skep_runtime::container::{LogExtras, LogTarget, ProgramStreams, StdinMode, StreamSelection, TerminalSize};
-use skep_runtime::logs::{LogItem, LogQuery, Stream};
+use skep_runtime::logs::{LogQuery, Stream};
 use skep_runtime::{ContainerExit, ContainerSpec, Runtime, RuntimeError};
 
 use crate::Test;
@@ -446,7 +446,7 @@ fn log_stream_ends_at_the_requested_time() {
         let read = async {
             let mut texts = Vec::new();
             while let Some(item) = items.recv().await {
-                texts.extend(if let LogItem::Line(line) = item { Some(line.bytes) } else { None });
+                texts.push(item.bytes);
             }
             texts
         };

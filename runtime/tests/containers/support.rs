@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use skep_image::{Image, ImageConfig};
 use skep_runtime::cgroup::{self, Hierarchy, Version};
-use skep_runtime::logs::{LogItem, LogLine, LogQuery, Stream};
+use skep_runtime::logs::{LogLine, LogQuery, Stream};
 use skep_runtime::{ContainerExit, ContainerId, ContainerSpec, Runtime, RuntimeConfig};
 
 pub(crate) const BUSYBOX: &str = "/usr/bin/busybox";
@@ -173,18 +173,11 @@ pub(crate) async fn output(runtime: &Arc<Runtime>, name: &str) -> String {
     lines.iter().map(|l| format!("{}\n", String::from_utf8_lossy(&l.bytes))).collect()
 }
 
-fn line(item: LogItem) -> Option<LogLine> {
-    match item {
-        LogItem::Line(line) => Some(line),
-        LogItem::CaughtUp => None,
-    }
-}
-
 pub(crate) async fn lines(runtime: &Arc<Runtime>, name: &str, query: LogQuery) -> Vec<LogLine> {
     let mut stream = runtime.logs(&id(name), query).unwrap();
     let mut lines = Vec::new();
     while let Some(item) = stream.recv().await {
-        lines.extend(line(item));
+        lines.push(item);
     }
     lines
 }
@@ -194,7 +187,7 @@ pub(crate) async fn printed(runtime: &Arc<Runtime>, name: &str, wanted: &str) {
     let mut stream = runtime.logs(&id(name), LogQuery { follow: true, ..LogQuery::default() }).unwrap();
     let found = async {
         while let Some(item) = stream.recv().await {
-            if line(item).is_some_and(|line| line.stream == Stream::Stdout && line.bytes == wanted.as_bytes()) {
+            if item.stream == Stream::Stdout && item.bytes == wanted.as_bytes() {
                 return true;
             }
         }

@@ -2,7 +2,7 @@
 //! nodes do their parts of the moves of volumes.
 
 use skep_manager::store::{Change, Store, Transaction};
-use skep_manager::volumes::{advance, after_report, orders};
+use skep_manager::volumes::{advance, after_report, volume_orders};
 use skep_proto::model::{MovePhase, VolumeMove};
 use skep_proto::pb;
 
@@ -67,7 +67,7 @@ impl Simulation {
     fn follow_orders(&mut self, agent: usize) {
         let Some((manager, store)) = self.sender_of_orders(agent) else { return };
         let node = self.agents[agent].node;
-        let pb::VolumeOrders { orders, old_volumes, .. } = orders(&store.read(), node);
+        let pb::VolumeOrders { orders, old_volumes, .. } = volume_orders(&store.read(), node);
         let moves = orders.into_iter().filter_map(|order| order.state?.try_into().ok());
         let moves: Vec<VolumeMove> = moves.collect();
         let is_restored = store.read().cluster().is_some_and(|it| it.epoch.0 > 0);

@@ -96,3 +96,22 @@ impl ContainerSummary {
         self
     }
 }
+
+/// The filters of `GET /containers/json`.
+pub const CONTAINER_FILTERS: [&str; 15] = [
+    "ancestor",
+    "before",
+    "exited",
+    "expose",
+    "health",
+    "id",
+    "is-task",
+    "isolation",
+    "label",
+    "name",
+    "network",
+    "publish",
+    "since",
+    "status",
+    "volume",
+];

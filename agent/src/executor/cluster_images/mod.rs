@@ -16,7 +16,6 @@ mod receive;
 mod sweep;
 
 use std::io;
-use std::net::TcpStream;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -110,14 +109,4 @@ impl ImageExchange {
         let images = self.images.clone();
         tokio::task::spawn_blocking(move || call(images)).await.map_err(io::Error::other)?
     }
-}
-
-/// Prepares a socket for the blocking calls of the image store.
-fn blocking_socket(socket: tokio::net::TcpStream) -> io::Result<TcpStream> {
-    let socket = socket.into_std()?;
-    socket.set_nonblocking(false)?;
-    socket.set_nodelay(true)?;
-    socket.set_read_timeout(Some(SILENCE_MAX))?;
-    socket.set_write_timeout(Some(SILENCE_MAX))?;
-    Ok(socket)
 }

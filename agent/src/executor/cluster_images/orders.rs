@@ -16,8 +16,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
-use super::{CONNECT_TIME_MAX, ExchangeError, ImageExchange, blocking_socket};
-use crate::executor::peer::secure_as_source;
+use super::{CONNECT_TIME_MAX, ExchangeError, ImageExchange, SILENCE_MAX};
+use crate::executor::peer::{blocking_socket, secure_as_source};
 
 impl ImageExchange {
     /// Looks up a name in the node's own store.
@@ -66,8 +66,9 @@ impl ImageExchange {
         let offered = blobs.iter().map(|digest| Digest::parse(digest)).collect::<Result<_, _>>()?;
         let connecting = TcpStream::connect(address.parse::<SocketAddr>().map_err(io::Error::other)?);
         let connected = timeout(CONNECT_TIME_MAX, connecting).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()));
-        let socket =
-            connected.and_then(blocking_socket).map_err(|source| ExchangeError::Connect { address, source })?;
+        let socket = connected
+            .and_then(|it| blocking_socket(it, SILENCE_MAX))
+            .map_err(|source| ExchangeError::Connect { address, source })?;
         let store = self.images.cluster_blobs();
         tokio::task::spawn_blocking(move || {
             let peer = secure_as_source(socket, &own, target).map_err(ExchangeError::from);

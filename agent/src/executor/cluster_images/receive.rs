@@ -16,9 +16,9 @@ use tokio::time::{sleep, timeout};
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::{CONNECT_TIME_MAX, ExchangeError, ImageExchange, blocking_socket};
+use super::{CONNECT_TIME_MAX, ExchangeError, ImageExchange, SILENCE_MAX};
 use crate::executor::manager::ManagerLink;
-use crate::executor::peer::{listen, secure_as_target};
+use crate::executor::peer::{blocking_socket, listen, secure_as_target};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -155,7 +155,7 @@ impl ImageExchange {
             let port = listener.local_addr()?.port().into();
             let accepting = async {
                 client.request_blobs(pb::BlobsRequest { port, ..request }).await?;
-                Ok::<_, ExchangeError>(blocking_socket(listener.accept().await?.0)?)
+                Ok::<_, ExchangeError>(blocking_socket(listener.accept().await?.0, SILENCE_MAX)?)
             };
             timeout(2 * CONNECT_TIME_MAX, accepting).await.map_err(io::Error::from)??
         };

@@ -14,7 +14,7 @@ use skep_proto::model::container::PRE_START_STEPS_MAX;
 use skep_proto::model::template::TemplateError;
 use skep_proto::model::{PreStartStep, TaskId};
 use skep_runtime::container::{NamespaceMode, NetworkMode, StdinMode};
-use skep_runtime::logs::{LogItem, LogQuery};
+use skep_runtime::logs::LogQuery;
 use skep_runtime::{ContainerId, ContainerInfo, ContainerStatus};
 
 use super::{RuntimeExecutor, container_failed};
@@ -172,10 +172,7 @@ impl RuntimeExecutor {
     async fn last_line(&self, id: &ContainerId) -> String {
         let query = LogQuery { tail: Some(1), since_ms: 0, until_ms: 0, follow: false, stdout: true, stderr: true };
         let Ok(mut lines) = self.runtime.logs(id, query) else { return String::new() };
-        match lines.recv().await {
-            Some(LogItem::Line(line)) => String::from_utf8_lossy(&line.bytes).into_owned(),
-            _ => String::new(),
-        }
+        lines.recv().await.map(|line| String::from_utf8_lossy(&line.bytes).into_owned()).unwrap_or_default()
     }
 
     /// Stops the running pre-start step, and removes the task's unstarted containers. These

@@ -7,6 +7,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use skep_common::disk::file_error;
 use skep_proto::seal::KEY_LEN;
 use zeroize::Zeroizing;
 
@@ -55,7 +56,7 @@ fn read(vault: &Vault, guard: &VaultGuard<'_>) -> Result<Option<ListKey>, VaultE
     let bytes = match read_bounded(&path) {
         Ok(bytes) => Zeroizing::new(bytes),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(VaultError::Read { path, source }),
+        Err(source) => return Err(file_error("read", &path)(source)),
     };
     let opened = if bytes.len() == KEY_LEN { Some(bytes) } else { guard.open(PURPOSE, &bytes) };
     let key = opened.and_then(|key| <[u8; KEY_LEN]>::try_from(key.as_slice()).ok());
@@ -66,7 +67,7 @@ fn write(vault: &Vault, guard: &VaultGuard<'_>, key: &ListKey, sealed: bool) -> 
     let path = path(vault);
     let sealed = if sealed { guard.seal(PURPOSE, key.as_slice()) } else { None };
     let content = Zeroizing::new(sealed.unwrap_or_else(|| key.to_vec()));
-    replace_and_wipe(&path, &content, 0o600).map_err(|source| VaultError::Write { path, source })
+    replace_and_wipe(&path, &content, 0o600).map_err(file_error::<VaultError>("write", &path))
 }
 
 #[cfg(test)]

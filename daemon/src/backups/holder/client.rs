@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use skep_agent::executor::peer::{listen, secure_as_target};
+use skep_agent::executor::peer::{blocking_socket, listen, secure_as_target};
 use skep_backup::{RepoError, RepoErrorKind, Storage, StoredObject};
 use skep_proto::model::NodeId;
 use skep_proto::pb::{self, TargetMethod};
@@ -16,7 +16,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::{CONNECT_TIME_MAX, Holder, LINK_AGE_MAX, blocking_socket, receive, send};
+use super::{CONNECT_TIME_MAX, Holder, LINK_AGE_MAX, receive, send};
 use crate::backups::{RepoResult, blocking, refused};
 
 trait PeerStream: Read + Write + Send {}
@@ -72,7 +72,7 @@ impl HeldStorage {
             let silent =
                 |_| Err(io::Error::other(format!("it does not reach port {port}/tcp here; check the firewall")));
             let accepted = timeout(CONNECT_TIME_MAX, listener.accept()).await.unwrap_or_else(silent);
-            accepted.and_then(|(socket, _)| blocking_socket(socket)).map_err(failed)?
+            accepted.and_then(|(socket, _)| blocking_socket(socket, 2 * LINK_AGE_MAX)).map_err(failed)?
         };
         let own = self.own.identity();
         let holder = self.holder;

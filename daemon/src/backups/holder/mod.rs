@@ -14,7 +14,6 @@ mod handover;
 mod server;
 
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,15 +86,6 @@ impl Holder {
             .map(BackupHoldersClient::new)
             .ok_or_else(|| Status::unavailable("this node has no contact with a leader"))
     }
-}
-
-fn blocking_socket(socket: tokio::net::TcpStream) -> io::Result<TcpStream> {
-    let socket = socket.into_std()?;
-    socket.set_nonblocking(false)?;
-    socket.set_nodelay(true)?;
-    socket.set_read_timeout(Some(2 * LINK_AGE_MAX))?;
-    socket.set_write_timeout(Some(2 * LINK_AGE_MAX))?;
-    Ok(socket)
 }
 
 fn send(stream: &mut impl Write, message: &impl Message) -> io::Result<()> {

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use nix::sys::statvfs::statvfs;
-use skep_agent::executor::peer::secure_as_source;
+use skep_agent::executor::peer::{blocking_socket, secure_as_source};
 use skep_backup::{ContentId, RepoErrorKind, Storage, TARGET_MARKER, is_object_name};
 use skep_proto::model::NodeId;
 use skep_proto::model::backup::HOLDER_FULL;
@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use super::{CONNECT_TIME_MAX, Holder, LINK_AGE_MAX, blocking_socket, receive, send};
+use super::{CONNECT_TIME_MAX, Holder, LINK_AGE_MAX, receive, send};
 use crate::backups::{RepoResult, blocking, refused};
 
 /// Maximum number of open connections. Further orders wait.
@@ -62,7 +62,7 @@ impl Holder {
     async fn serve(self: Arc<Self>, order: pb::HolderOrder) -> io::Result<()> {
         let client = NodeId::from_bytes(&order.client).map_err(io::Error::other)?;
         let address: SocketAddr = order.address.parse().map_err(io::Error::other)?;
-        let socket = blocking_socket(timeout(CONNECT_TIME_MAX, TcpStream::connect(address)).await??)?;
+        let socket = blocking_socket(timeout(CONNECT_TIME_MAX, TcpStream::connect(address)).await??, 2 * LINK_AGE_MAX)?;
         let answer_calls = move || -> io::Result<()> {
             let mut stream = secure_as_source(socket, &self.identity(), client)?;
             let opened = Instant::now();

@@ -11,25 +11,6 @@ use crate::model::Predefined;
 use crate::node::DaemonSettings;
 use crate::request::Filters;
 
-/// The filters of `GET /containers/json`.
-pub(crate) const CONTAINER_FILTERS: [&str; 15] = [
-    "ancestor",
-    "before",
-    "exited",
-    "expose",
-    "health",
-    "id",
-    "is-task",
-    "isolation",
-    "label",
-    "name",
-    "network",
-    "publish",
-    "since",
-    "status",
-    "volume",
-];
-
 const STATES: [&str; 7] = ["created", "running", "paused", "restarting", "removing", "exited", "dead"];
 const HEALTH_STATES: [&str; 4] = ["starting", "healthy", "unhealthy", "none"];
 

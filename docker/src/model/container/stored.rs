@@ -14,25 +14,6 @@ use super::derived::{body_of, host_config_of};
 /// Size of `/dev/shm` in bytes if the request sets no size.
 const SHM_BYTES: i64 = 64 << 20;
 
-/// Paths that Docker hides from unprivileged containers.
-const MASKED_PATHS: [&str; 12] = [
-    "/proc/asound",
-    "/proc/acpi",
-    "/proc/interrupts",
-    "/proc/kcore",
-    "/proc/keys",
-    "/proc/latency_stats",
-    "/proc/timer_list",
-    "/proc/timer_stats",
-    "/proc/sched_debug",
-    "/proc/scsi",
-    "/sys/firmware",
-    "/sys/devices/virtual/powercap",
-];
-
-/// Paths that Docker makes read-only in unprivileged containers.
-const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
-
 /// A container's create request, with Docker's and the image's defaults filled in.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -195,8 +176,8 @@ pub(super) fn add_defaults(host: &mut HostConfig, config: &ContainerConfig) {
     host.memory_swappiness = host.memory_swappiness.filter(|value| *value >= 0);
     host.pids_limit = host.pids_limit.filter(|value| *value > 0);
     if !config.spec.privileged && !config.spec.show_system_paths {
-        host.masked_paths = Some(MASKED_PATHS.map(str::to_owned).to_vec());
-        host.readonly_paths = Some(READONLY_PATHS.map(str::to_owned).to_vec());
+        host.masked_paths = Some(skep_runtime::MASKED_PATHS.map(str::to_owned).to_vec());
+        host.readonly_paths = Some(skep_runtime::READONLY_PATHS.map(str::to_owned).to_vec());
     }
 }
 

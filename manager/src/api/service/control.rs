@@ -23,7 +23,7 @@ use crate::sys;
 /// Maximum number of attempts to write a change. A write is retried only after a version conflict
 /// with another client. If the last attempt fails, the call fails, and the client should read the
 /// object again.
-pub(super) const TRIES_MAX: u32 = 8;
+const TRIES_MAX: u32 = 8;
 
 /// Maximum number of list entries that are built under one read lock on the state. Building this
 /// many takes less than a millisecond.

@@ -11,11 +11,11 @@ use skep_proto::pb::object_spec::Content;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::control::{ReplyStream, TRIES_MAX, propose, propose_newest, stream_entries};
+use super::control::{ReplyStream, propose, propose_newest, stream_entries};
 use super::service::with_producer;
 use crate::api::changes::plan_version;
 use crate::api::{ApiError, lookup};
-use crate::store::{Change, ProposeError, Refusal, State, Store, Topics, Transaction};
+use crate::store::{Change, State, Store, Topics};
 use crate::sys;
 
 /// Maximum number of objects that are converted under one read lock on the state. The limit is low
@@ -78,18 +78,7 @@ pub(super) async fn add_version(
     request: pb::AddObjectVersionRequest,
 ) -> Result<pb::AddObjectVersionReply, ApiError> {
     let (kind, data) = (object_kind(request.kind)?, zeroize::Zeroizing::new(request.data));
-    let mut tries = 0;
-    loop {
-        tries += 1;
-        let (changes, reply) = {
-            let state = store.read();
-            plan_version(&state, lookup::object(&state, kind, &request.r#ref)?, &data)?
-        };
-        match store.propose(Transaction { changes, at: sys::now() }).await {
-            Err(ProposeError::Refused(Refusal::Stale { .. })) if tries < TRIES_MAX => {}
-            done => return Ok(done.map(|_| reply)?),
-        }
-    }
+    store.write(|state| plan_version(state, lookup::object(state, kind, &request.r#ref)?, &data)).await
 }
 
 pub(super) async fn remove(store: &Store, request: &pb::ObjectRequest) -> Result<(), ApiError> {

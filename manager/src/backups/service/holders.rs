@@ -46,7 +46,7 @@ fn order(state: &State, client: NodeId, request: pb::HolderRequest) -> Result<(N
 #[tonic::async_trait]
 impl BackupHolders for HolderService {
     async fn request_holder(&self, request: Request<pb::HolderRequest>) -> RpcResult<pb::HolderOrder> {
-        let client = self.0.calling_node(&request)?;
+        let client = self.0.store.calling_node(&request)?;
         let is_listening = request.get_ref().port != 0;
         let (holder, order) = order(&self.0.store.read(), client, request.into_inner())?;
         if is_listening {
@@ -60,14 +60,14 @@ impl BackupHolders for HolderService {
     }
 
     async fn end_handover(&self, request: Request<pb::HolderRequest>) -> RpcResult<pb::BackupReportReply> {
-        let node = self.0.calling_node(&request)?;
+        let node = self.0.store.calling_node(&request)?;
         let path = request.into_inner().path;
         self.0.write(|state| Ok(Vec::from_iter(holders::after_handover(state, node, &path)))).await?;
         Ok(Response::new(pb::BackupReportReply {}))
     }
 
     async fn get_holder_duty(&self, request: Request<pb::HolderRequest>) -> RpcResult<pb::HolderDuty> {
-        let node = self.0.calling_node(&request)?;
+        let node = self.0.store.calling_node(&request)?;
         // A former leader may not know that the node is the holder again.
         self.0.store.barrier().await.map_err(SnapshotError::Write)?;
         Ok(Response::new(holders::duty(&self.0.store.read(), node, &request.get_ref().path)))

@@ -16,11 +16,7 @@ pub(crate) use self::holders::HolderService;
 pub(crate) use self::removal::snapshot_before_removal;
 use super::SnapshotError;
 use crate::store::run::TargetAccess;
-use crate::store::{Change, ProposeError, Refusal, State, Store, Transaction};
-use crate::sys;
-
-/// A call fails after this many proposals that were computed from outdated records.
-const TRIES_MAX: usize = 10;
+use crate::store::{Change, State, Store};
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
@@ -48,18 +44,14 @@ impl BackupService {
 
     /// Stores the changes that `plan` returns. Plans again if a record has changed meanwhile.
     async fn write(&self, plan: impl Fn(&State) -> Result<Vec<Change>, SnapshotError>) -> Result<(), SnapshotError> {
-        let mut tries = 1;
-        loop {
-            let changes = plan(&self.store.read())?;
-            if changes.is_empty() {
-                return Ok(());
-            }
-            let proposed = self.store.propose(Transaction { changes, at: sys::now() }).await;
+        let mut has_changes = false;
+        let written = self
+            .store
+            .write(|state| Ok((plan(state).inspect(|changes| has_changes |= !changes.is_empty())?, ())))
+            .await;
+        if has_changes {
             self.store.backup_link().news.notify_one();
-            match proposed {
-                Err(ProposeError::Refused(Refusal::Stale { .. })) if tries < TRIES_MAX => tries += 1,
-                proposed => return Ok(proposed.map(drop)?),
-            }
         }
+        written
     }
 }

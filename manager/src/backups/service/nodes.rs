@@ -1,6 +1,5 @@
 //! Hears the reports on backup jobs, and gives the keys and permits that they need.
 
-use skep_proto::model::NodeId;
 use skep_proto::pb::backup_agent_server::BackupAgent;
 use skep_proto::pb::{self, TargetMethod};
 use tonic::{Request, Response, Status};
@@ -8,17 +7,12 @@ use tonic::{Request, Response, Status};
 use super::{BackupService, RpcResult, snapshot_before_removal};
 use crate::backups::damage::after_report;
 use crate::backups::{SnapshotError, may_use, own_storage, safety, targets};
-use crate::caller::Caller;
 use crate::sys;
 
 impl BackupService {
-    pub(super) fn calling_node<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
-        Ok(Caller::of(request.extensions()).require_node(&self.store.read())?.node)
-    }
-
     /// Returns the target of a request, if a job of the caller allows it.
     async fn permitted(&self, request: &Request<pb::RepositoryRequest>) -> Result<pb::BackupTarget, Status> {
-        let node = self.calling_node(request)?;
+        let node = self.store.calling_node(request)?;
         let pb::RepositoryRequest { job, target, path, .. } = request.get_ref();
         let writes = matches!(request.get_ref().method(), TargetMethod::Put | TargetMethod::Delete);
         // A former leader may not know that the job has ended.
@@ -36,7 +30,7 @@ impl BackupService {
 #[tonic::async_trait]
 impl BackupAgent for BackupService {
     async fn report_backup_job(&self, request: Request<pb::BackupJobReport>) -> RpcResult<pb::BackupReportReply> {
-        let node = self.calling_node(&request)?;
+        let node = self.store.calling_node(&request)?;
         let report = request.into_inner();
         let is_own = self.store.read().backup_jobs_on(node).any(|job| job.id == report.id);
         if is_own {
@@ -50,7 +44,7 @@ impl BackupAgent for BackupService {
     }
 
     async fn snapshot_before_removal(&self, request: Request<pb::FoundVolume>) -> RpcResult<pb::SafetySnapshot> {
-        let node = self.calling_node(&request)?;
+        let node = self.store.calling_node(&request)?;
         Ok(Response::new(snapshot_before_removal(&self.store, node, request.get_ref()).await?.unwrap_or_default()))
     }
 

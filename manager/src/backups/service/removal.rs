@@ -6,10 +6,9 @@ use skep_proto::model::NodeId;
 use skep_proto::pb;
 use tokio::time::sleep;
 
-use super::TRIES_MAX;
 use crate::backups::{SnapshotError, safety};
+use crate::store::Store;
 use crate::store::run::review::unreviewed;
-use crate::store::{ProposeError, Refusal, Store, Transaction};
 use crate::sys;
 
 /// Interval at which the call reads the state of the job.
@@ -25,19 +24,11 @@ pub(crate) async fn snapshot_before_removal(
     node: NodeId,
     found: &pb::FoundVolume,
 ) -> Result<Option<pb::SafetySnapshot>, SnapshotError> {
-    let mut tries = 1;
-    let id = loop {
-        let order = safety::before_removal(&store.read(), node, found, sys::now(), sys::seed());
-        let Some((id, changes)) = order else { return Ok(None) };
-        if changes.is_empty() {
-            break id;
-        }
-        match unreviewed(store.propose(Transaction { changes, at: sys::now() })).await {
-            Ok(_) => break id,
-            Err(ProposeError::Refused(Refusal::Stale { .. })) if tries < TRIES_MAX => tries += 1,
-            Err(error) => return Err(error.into()),
-        }
-    };
+    let order = store.write(|state| {
+        let (id, changes) = safety::before_removal(state, node, found, sys::now(), sys::seed()).unzip();
+        Ok::<_, SnapshotError>((changes.unwrap_or_default(), id))
+    });
+    let Some(id): Option<String> = unreviewed(order).await? else { return Ok(None) };
     store.backup_link().news.notify_one();
     loop {
         sleep(POLL_EVERY).await;

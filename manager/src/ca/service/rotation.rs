@@ -14,6 +14,7 @@ use skep_proto::convert::ConvertError;
 use skep_proto::model::{Cluster, ClusterSpec, Moment, Node, NodeId, NodeRole, NodeState, Rotation};
 use skep_proto::pb;
 use skep_proto::pb::authority_server::Authority;
+use skep_proto::proof::verify_chain;
 use tonic::{Request, Response, Status};
 
 use super::super::certificate::{Root, Subject, cross_sign, sign_for_key};
@@ -23,7 +24,6 @@ use super::super::run::generate_root;
 use super::CaService;
 use crate::caller::validity;
 use crate::limits::WAITING_NODES_SHOWN_MAX;
-use crate::net::{verify_chain, verify_chain_as};
 use crate::store::{Change, RotationProgress, State};
 use crate::sys;
 
@@ -191,7 +191,8 @@ fn check_chain(cluster: &Cluster) -> Result<(), CaError> {
     let subject = Subject { node: NodeId::new(0), role: NodeRole::Manager, cluster: cluster.id };
     let (_, key) = generate_root()?;
     let chain = sign_for_key(&next, &key, subject, now)?;
-    let leads = verify_chain(&chain, &cluster.root_certificate, now) && verify_chain(&chain, next.certificate, now);
+    let leads = verify_chain(MANAGER_OU, &chain, &cluster.root_certificate, now)
+        && verify_chain(MANAGER_OU, &chain, next.certificate, now);
     if leads { Ok(()) } else { Err(CaError::InvalidRoot("nodes that trust it would not accept its signatures")) }
 }
 
@@ -202,7 +203,7 @@ fn is_signed_by(node: &Node, root: &str) -> bool {
     let Some((_, until)) = der.and_then(|der| validity(&der)) else { return false };
     let then = Moment(u64::try_from(until).unwrap_or(0) * 1000);
     let mut ous = [MANAGER_OU, WORKER_OU].into_iter();
-    ous.any(|ou| verify_chain_as(ou, &node.certificate, root, then))
+    ous.any(|ou| verify_chain(ou, &node.certificate, root, then))
 }
 
 /// Checks that the rotation may stop waiting for a node. A connected node must not be abandoned,

@@ -5,6 +5,7 @@ use std::collections::{BinaryHeap, VecDeque};
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
+use prost::Message;
 use skep_proto::model::history::{NewestLines, PAGE_BYTES};
 use skep_proto::pb;
 
@@ -14,6 +15,7 @@ use crate::history::selection::HistoryPlan;
 
 /// The lines of further containers of one node are dropped.
 pub(super) const SOURCES_MAX: usize = 1 << 20;
+const SOURCES_BYTES_MAX: usize = 128 << 20;
 
 /// A source of a node, and its number in the reply.
 enum SourceState {
@@ -25,6 +27,7 @@ enum SourceState {
 struct NodeLines {
     answer: NodeAnswer,
     sources: Vec<SourceState>,
+    sources_bytes: usize,
     lines: VecDeque<pb::PastLine>,
 }
 
@@ -59,7 +62,7 @@ impl LineMerge {
 
     /// Adds a node, and returns its position.
     pub(super) fn add(&mut self, answer: NodeAnswer) -> usize {
-        self.nodes.push(NodeLines { answer, sources: Vec::new(), lines: VecDeque::new() });
+        self.nodes.push(NodeLines { answer, sources: Vec::new(), sources_bytes: 0, lines: VecDeque::new() });
         self.nodes.len() - 1
     }
 
@@ -83,7 +86,9 @@ impl LineMerge {
         let node = &mut self.nodes[place];
         let page = node.answer.note(message, &mut self.notes).page.unwrap_or_default();
         for source in page.sources.into_iter().take(SOURCES_MAX - node.sources.len()) {
-            node.sources.push(match self.plan.question.selects(&source.stack, |it| it.has_source(&source)) {
+            node.sources_bytes += source.encoded_len();
+            let is_selected = self.plan.question.selects(&source.stack, |it| it.has_source(&source));
+            node.sources.push(match is_selected && node.sources_bytes <= SOURCES_BYTES_MAX {
                 true => SourceState::Unsent(Box::new(pb::LineSource {
                     node: node.answer.name.clone(),
                     node_id: node.answer.id.to_string(),

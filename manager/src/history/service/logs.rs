@@ -24,7 +24,7 @@ use super::lines::{LineMerge, SOURCES_MAX};
 use super::nodes::{NodeAnswer, NodeMessage};
 use crate::history::HistoryError;
 use crate::history::selection::HistoryPlan;
-use crate::store::State;
+use crate::store::{State, Store};
 
 /// The time between two looks for further nodes, and between two questions to a lost one.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -78,7 +78,9 @@ fn produced<T: Send + 'static, F: Future + Send + 'static>(
 
 /// Turns pages of the history into replies.
 struct LogReplies {
-    sources: Vec<pb::LogSource>,
+    store: Store,
+    /// `None` for a task of another node than the one that has sent it.
+    sources: Vec<Option<pb::LogSource>>,
     out: Sender<pb::ServiceLogsReply>,
 }
 
@@ -87,13 +89,20 @@ impl LogReplies {
         for warning in page.warnings {
             self.out.send(pb::ServiceLogsReply { warning, ..Default::default() }).await?;
         }
-        let mut sources = Vec::from_iter(page.sources.into_iter().map(pb::LogSource::from));
-        self.sources.extend(sources.clone());
-        let mut lines = page.lines.into_iter().map(|line| {
-            let pb::LogSource { task, node, .. } = self.sources[line.source as usize].clone();
+        let own = |source| {
+            let source = pb::LogSource::from(source);
+            let task = TaskId::from_bytes(&source.task).ok().and_then(|id| self.store.read().task(id)?.node);
+            task.is_none_or(|node| node.to_bytes() == source.node).then_some(source)
+        };
+        let known = self.sources.len();
+        self.sources.extend(page.sources.into_iter().map(own));
+        let mut sources = Vec::from_iter(self.sources[known..].iter().flatten().cloned());
+        let lines = page.lines.into_iter().filter_map(|line| {
+            let pb::LogSource { task, node, .. } = self.sources[line.source as usize].clone()?;
             let (at, data) = (line.time_ns / MS_NS, line.data.into());
-            pb::LogLine { task, node, at, stderr: line.stderr, data, partial: line.is_partial }
+            Some(pb::LogLine { task, node, at, stderr: line.stderr, data, partial: line.is_partial })
         });
+        let mut lines = Vec::from_iter(lines).into_iter();
         while lines.len() > 0 {
             let (lines, sources) = (lines.by_ref().take(LINES_MAX).collect(), std::mem::take(&mut sources));
             self.out.send(pb::ServiceLogsReply { lines, sources, ..Default::default() }).await?;
@@ -114,7 +123,9 @@ impl HistoryService {
             let _held = permit;
             service
                 .stop
-                .run_until_cancelled(service.send_logs(selection, LogReplies { sources: Vec::new(), out }))
+                .run_until_cancelled(
+                    service.send_logs(selection, LogReplies { store: service.store.clone(), sources: Vec::new(), out }),
+                )
                 .await
         });
         Ok(replies.map(Ok).boxed())

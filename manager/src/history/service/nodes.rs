@@ -1,5 +1,6 @@
 //! Sends a question to nodes, and reads their answers. Each failure becomes a warning that names its node.
 
+use std::collections::BTreeSet;
 use std::future::ready;
 use std::time::Duration;
 
@@ -19,6 +20,9 @@ use crate::net::NodeFailure;
 
 /// A node that sends nothing for this time counts as lost.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
+
+/// A node must begin its answer within this time, because the lines of the others wait for it.
+const START_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// An answer that is read as a whole ends at this size.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
@@ -44,7 +48,7 @@ pub(super) struct AnswerNotes {
     pub absences: Vec<String>,
     /// The answers are logs of tasks, and no history.
     pub is_about_logs: bool,
-    found: Vec<u32>,
+    found: BTreeSet<u16>,
     refusal: String,
 }
 
@@ -62,7 +66,7 @@ impl AnswerNotes {
             let pattern = plan.question.query.as_ref().map(|query| query.pattern.clone()).unwrap_or_default();
             return Err(HistoryError::Pattern { pattern, reason: self.refusal.clone() });
         }
-        plan.mark_known(|place, _| self.found.iter().any(|found| *found as usize == place));
+        plan.mark_known(|place, _| u16::try_from(place).is_ok_and(|place| self.found.contains(&place)));
         if self.absences.is_empty() && plan.node.is_none() { plan.require_known() } else { Ok(()) }
     }
 }
@@ -115,9 +119,7 @@ impl NodeAnswer {
         if !answer.refusal.is_empty() {
             notes.refusal = shorten(&answer.refusal, WARNING_BYTES_MAX).into_owned();
         }
-        notes.found.append(&mut answer.found);
-        notes.found.sort_unstable();
-        notes.found.dedup();
+        notes.found.extend(answer.found.iter().filter_map(|place| u16::try_from(*place).ok()));
         answer
     }
 }
@@ -134,7 +136,7 @@ impl HistoryService {
         let request = request(question, finish.clone());
         let finish = finish.drop_guard();
         let asking = async move {
-            let asked = links.ask(node, SILENCE_MAX, |mut it| async move { it.read_history(request).await }).await;
+            let asked = links.ask(node, START_TIME_MAX, |mut it| async move { it.read_history(request).await }).await;
             let messages = tokio_stream::StreamExt::timeout(asked.map_err(|failure| failure.to_string())?, SILENCE_MAX);
             Ok(messages.map(move |message| {
                 let _held = &finish;

@@ -12,7 +12,6 @@ use skep_proto::pb::image_agent_server::ImageAgent;
 use tonic::{Request, Response, Status};
 
 use super::ImageService;
-use crate::caller::Caller;
 use crate::images::{ClusterImageError, records, usage};
 use crate::limits::{IMAGE_COPY_TIME_MAX, IMAGE_REQUEST_PRICE};
 use crate::net::NodeFailure;
@@ -67,10 +66,6 @@ impl ImageService {
         ClusterImageError::Node { node: records::hostname(&self.store.read(), node), reason: explain(failure) }
     }
 
-    fn calling_node<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
-        Ok(Caller::of(request.extensions()).require_node(&self.store.read())?.node)
-    }
-
     /// Returns the blobs that a claim permits, and their holders.
     fn claimed(&self, node: NodeId, claim: pb::ImageClaim) -> Result<pb::ImagePlaces, ClusterImageError> {
         if claim.task.is_empty() {
@@ -116,11 +111,11 @@ impl ImageAgent for ImageService {
     type ListKeptImagesStream = BoxStream<'static, Result<pb::ImageParts, Status>>;
 
     async fn get_image_places(&self, request: Request<pb::ImageClaim>) -> Result<Response<pb::ImagePlaces>, Status> {
-        Ok(Response::new(self.claimed(self.calling_node(&request)?, request.into_inner())?))
+        Ok(Response::new(self.claimed(self.store.calling_node(&request)?, request.into_inner())?))
     }
 
     async fn request_blobs(&self, request: Request<pb::BlobsRequest>) -> Result<Response<pb::ImageDone>, Status> {
-        self.deliver(self.calling_node(&request)?, request.into_inner()).await?;
+        self.deliver(self.store.calling_node(&request)?, request.into_inner()).await?;
         Ok(Response::new(pb::ImageDone {}))
     }
 
@@ -128,7 +123,7 @@ impl ImageAgent for ImageService {
         &self,
         request: Request<pb::NeededImagesRequest>,
     ) -> Result<Response<pb::NeededImages>, Status> {
-        let node = self.calling_node(&request)?;
+        let node = self.store.calling_node(&request)?;
         if !self.board.lock().requests.admit(node, sys::now(), IMAGE_REQUEST_PRICE) {
             return Err(ClusterImageError::Busy.into());
         }
@@ -155,7 +150,7 @@ impl ImageAgent for ImageService {
         &self,
         request: Request<pb::ImageAgentRequest>,
     ) -> Result<Response<Self::ListKeptImagesStream>, Status> {
-        let node = self.calling_node(&request)?;
+        let node = self.store.calling_node(&request)?;
         if !self.board.lock().requests.admit(node, sys::now(), IMAGE_REQUEST_PRICE) {
             return Err(ClusterImageError::Busy.into());
         }

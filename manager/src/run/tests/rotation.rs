@@ -17,7 +17,6 @@ use tonic::transport::Channel;
 use super::client::{Agent, NodeCredentials, TIME_LIMIT, World, hello, signing_request};
 use crate::ca::run::generate_root;
 use crate::ca::token::{digest, trust_digest};
-use crate::net::verify_chain;
 
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 
@@ -137,8 +136,18 @@ async fn nodes_trust_the_new_root_ca_before_they_renew_their_certificates() {
     let cluster = world.store.read().cluster().cloned().unwrap();
     assert_eq!((&done.certificate, &cluster.rotation), (&cluster.root_certificate, &None));
     assert_ne!(cluster.root_certificate, old_root);
-    assert!(verify_chain(&first_manager.node.certificate, &cluster.root_certificate, crate::sys::now()));
-    assert!(!verify_chain(&world.first_manager.certificate, &cluster.root_certificate, crate::sys::now()));
+    assert!(skep_proto::proof::verify_chain(
+        crate::caller::MANAGER_OU,
+        &first_manager.node.certificate,
+        &cluster.root_certificate,
+        crate::sys::now()
+    ));
+    assert!(!skep_proto::proof::verify_chain(
+        crate::caller::MANAGER_OU,
+        &world.first_manager.certificate,
+        &cluster.root_certificate,
+        crate::sys::now()
+    ));
     assert_ne!(cluster.worker_token, old_token);
     let join = pb::JoinRequest { token: old_token, csr: signing_request().0, ..Default::default() };
     let refused = CaClient::new(world.connect(None).await).join(join).await.unwrap_err();
