@@ -140,7 +140,10 @@ impl UpstreamDirectory {
     pub(crate) fn sweep(&self) {
         let now = uptime();
         self.reservations.lock().expire(now);
-        self.peers.lock().links.retain(|_, link| Arc::strong_count(link) > 1);
+        self.peers.lock().links.retain(|_, link| {
+            link.close_spare();
+            Arc::strong_count(link) > 1
+        });
         let mut tasks = self.tasks.lock();
         tasks.retain(|_, task| Arc::strong_count(task) > 1);
         tasks.values().for_each(|task| task.link.close_expired(now));

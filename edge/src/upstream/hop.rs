@@ -6,8 +6,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response};
-use hyper::body::Incoming;
+use hyper::body::{Body, Incoming};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -82,10 +83,13 @@ impl Delivery<'_> {
         if self.head.upgrade.is_none() && (needs_live_node || !self.upload.is_small()) {
             step = HopStep::Redeem(Box::pin(self.reserve(&mut sender, link)).await?);
         }
+        let length = self.head.headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+        let _upload = length.and_then(|length| sender.transfer(length));
         let response = sender.send(self.head, body, self.hop_header(step)).await?;
         match read_reply(&response, link) {
             Some(HopReply::Task(task)) => {
-                Ok(TaskReply { response: pass_on(response, None), task, node: Some(node.tag) })
+                let transfer = sender.transfer(response.body().size_hint().lower());
+                Ok(TaskReply { response: pass_on(response, None, transfer), task, node: Some(node.tag) })
             }
             Some(HopReply::Failed(failure)) => {
                 if let Some(task) = response.headers().get(HOP_TASK).and_then(|id| id.to_str().ok()) {

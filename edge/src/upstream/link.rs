@@ -5,6 +5,8 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -48,6 +50,12 @@ pub(crate) const PEER_STREAMS_MAX: u32 = 100_000;
 /// Further requests to a task get another HTTP/2 connection. Servers should permit so many streams
 /// (RFC 9113, section 6.5.2), and many permit few more.
 const TASK_STREAMS_MAX: usize = 100;
+
+/// A body above this size keeps new requests off its connection to another edge. It needs 10 ms at 100 Mbit/s.
+const LARGE_BODY_BYTES: u64 = 128 << 10;
+
+/// With so many connections to another edge, new requests share the one with the fewest large bodies.
+const PEER_CONNECTIONS_MAX: usize = 512;
 
 /// A silent connection is probed at this interval, so that a WebSocket to a lost node ends.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
@@ -103,6 +111,33 @@ pub(super) enum LinkSender {
 pub(super) struct SharedSender {
     sender: http2::SendRequest<UploadReader>,
     clones: Arc<()>,
+    /// The number of large bodies on it.
+    transfers: Arc<AtomicUsize>,
+}
+
+/// A body on a connection to another edge. While it is large, new requests take another connection, because they
+/// would wait behind its bytes in the kernel's buffer.
+pub(crate) struct SharedTransfer {
+    transfers: Arc<AtomicUsize>,
+    is_large: bool,
+    bytes: u64,
+}
+
+impl SharedTransfer {
+    /// Counts the bytes that have passed. `rest` more are known to follow.
+    pub(super) fn add(&mut self, passed: u64, rest: u64) {
+        self.bytes += passed;
+        if !self.is_large && self.bytes.saturating_add(rest) > LARGE_BODY_BYTES {
+            self.is_large = true;
+            self.transfers.fetch_add(1, Relaxed);
+        }
+    }
+}
+
+impl Drop for SharedTransfer {
+    fn drop(&mut self) {
+        self.transfers.fetch_sub(self.is_large.into(), Relaxed);
+    }
 }
 
 impl UpstreamLink {
@@ -142,8 +177,12 @@ impl UpstreamLink {
     fn shared_sender(&self) -> Option<LinkSender> {
         let mut shared = self.shared.lock();
         shared.retain(|it| !it.sender.is_closed());
-        let has_room = |it: &&SharedSender| self.tls.is_some() || Arc::strong_count(&it.clones) <= TASK_STREAMS_MAX;
-        shared.iter().find(has_room).cloned().map(LinkSender::Http2)
+        let found = match self.tls {
+            None => shared.iter().find(|it| Arc::strong_count(&it.clones) <= TASK_STREAMS_MAX),
+            Some(_) if shared.len() < PEER_CONNECTIONS_MAX => shared.iter().find(|it| it.transfers.load(Relaxed) == 0),
+            Some(_) => shared.iter().min_by_key(|it| it.transfers.load(Relaxed)),
+        };
+        found.cloned().map(LinkSender::Http2)
     }
 
     async fn connect(&self, is_http2: bool) -> Option<LinkSender> {
@@ -172,7 +211,7 @@ impl UpstreamLink {
         }
         let (sender, connection) = builder.handshake(self.open().await.ok()?).await.ok()?;
         tokio::spawn(connection);
-        let sender = SharedSender { sender, clones: Arc::default() };
+        let sender = SharedSender { sender, clones: Arc::default(), transfers: Arc::default() };
         self.shared.lock().push(sender.clone());
         Some(LinkSender::Http2(sender))
     }
@@ -206,6 +245,12 @@ impl UpstreamLink {
         self.idle.close_expired(now);
     }
 
+    /// Of the connections to another edge without a large body, keeps one. Open requests continue.
+    pub(super) fn close_spare(&self) {
+        let mut has_free = false;
+        self.shared.lock().retain(|it| it.transfers.load(Relaxed) > 0 || !std::mem::replace(&mut has_free, true));
+    }
+
     /// Lets the next request open a new connection. Open requests continue.
     pub(super) fn close_all(&self) {
         self.idle.close_all();
@@ -214,6 +259,14 @@ impl UpstreamLink {
 }
 
 impl LinkSender {
+    /// Begins to count a body of which `bytes` are known. Returns `None` if the connection is not shared.
+    pub(super) fn transfer(&self, bytes: u64) -> Option<SharedTransfer> {
+        let Self::Http2(shared) = self else { return None };
+        let mut transfer = SharedTransfer { transfers: Arc::clone(&shared.transfers), is_large: false, bytes: 0 };
+        transfer.add(0, bytes);
+        Some(transfer)
+    }
+
     /// Sends a request, and waits for the head of its response.
     pub(super) async fn send(
         &mut self,

@@ -11,6 +11,7 @@ use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 
+use super::link::SharedTransfer;
 use super::task::TaskLease;
 use super::upload::UploadReader;
 use crate::refusal::EdgeRefusal;
@@ -176,7 +177,11 @@ pub(crate) struct TaskReply {
 }
 
 /// Prepares the response of a task or of another edge for the next connection.
-pub(super) fn pass_on(mut response: Response<Incoming>, lease: Option<TaskLease>) -> Response<ReplyBody> {
+pub(super) fn pass_on(
+    mut response: Response<Incoming>,
+    lease: Option<TaskLease>,
+    transfer: Option<SharedTransfer>,
+) -> Response<ReplyBody> {
     let is_switch = response.status() == StatusCode::SWITCHING_PROTOCOLS;
     let protocol = if is_switch { response.headers().get(UPGRADE).cloned() } else { None };
     remove_connection_headers(response.headers_mut());
@@ -184,7 +189,7 @@ pub(super) fn pass_on(mut response: Response<Incoming>, lease: Option<TaskLease>
         set_upgrade(response.headers_mut(), protocol);
     }
     *response.version_mut() = Version::HTTP_11;
-    response.map(|body| ReplyBody::Stream { body, _lease: lease })
+    response.map(|body| ReplyBody::Stream { body, _lease: lease, transfer })
 }
 
 /// The body of a response.
@@ -192,7 +197,7 @@ pub(crate) enum ReplyBody {
     /// A text of the edge.
     Text(Bytes),
     /// The lease keeps a local task from being stopped.
-    Stream { body: Incoming, _lease: Option<TaskLease> },
+    Stream { body: Incoming, _lease: Option<TaskLease>, transfer: Option<SharedTransfer> },
 }
 
 impl Default for ReplyBody {
@@ -208,7 +213,13 @@ impl Body for ReplyBody {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, EdgeRefusal>>> {
         match self.get_mut() {
             Self::Text(text) => Poll::Ready((!text.is_empty()).then(|| Ok(Frame::data(std::mem::take(text))))),
-            Self::Stream { body, .. } => Pin::new(body).poll_frame(cx).map_err(|_| EdgeRefusal::BrokenResponse),
+            Self::Stream { body, transfer, .. } => {
+                let polled = Pin::new(body).poll_frame(cx);
+                if let (Some(transfer), Poll::Ready(Some(Ok(frame)))) = (transfer, &polled) {
+                    transfer.add(frame.data_ref().map_or(0, Bytes::len) as u64, 0);
+                }
+                polled.map_err(|_| EdgeRefusal::BrokenResponse)
+            }
         }
     }
 

@@ -4,6 +4,7 @@
 //!   local task.
 //! - **Two hops.** A request for a task on another node goes through the edge of that node. So only
 //!   one edge talks to a task, and knows exactly when the task can stop.
+//! - **Large bodies** between two edges get connections of their own, so that no small response waits for them.
 //! - **Invariant.** A request that may have reached a task is repeated only if it is idempotent.
 //! - **Stale configuration.** An edge without a task answers "not delivered", and names the nodes that
 //!   it knows. If that leads nowhere, the first edge asks other nodes, and holds the request.

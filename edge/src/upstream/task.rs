@@ -82,7 +82,7 @@ impl TaskLease {
         self.task.open_downloads.fetch_add(has_length.into(), SeqCst);
         self.task.open_responses.fetch_add(1, SeqCst);
         let task = Arc::clone(&self.task.id);
-        Ok(TaskReply { response: pass_on(response, Some(self)), task, node: None })
+        Ok(TaskReply { response: pass_on(response, Some(self), None), task, node: None })
     }
 }
 

@@ -168,3 +168,31 @@ async fn websocket_does_not_delay_a_stop_and_ends_with_its_task() {
     drop(server);
     assert_eq!(read_until(&mut client, "\0").await, "bye");
 }
+
+#[tokio::test]
+async fn new_request_between_edges_avoids_the_connection_of_a_large_download() {
+    let program = TestProgram::manual("a");
+    let [mut front, back] = TestNode::two_hops(&[&program]).await;
+    // This relay counts the connections between the edges.
+    let relay = tokio::net::TcpListener::bind(crate::node::new_address(0)).await.unwrap();
+    front.web().nodes[0].0 = relay.local_addr().unwrap();
+    front.apply().await;
+    let (peer, (opened, count)) = (back.peer(), tokio::sync::watch::channel(0));
+    tokio::spawn(async move {
+        while let Ok((mut near, _)) = relay.accept().await {
+            opened.send_modify(|count| *count += 1);
+            let mut far = tokio::net::TcpStream::connect(peer).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+        }
+    });
+    let chunked = format!("Transfer-Encoding: chunked\r\n\r\n40000\r\n{}end", "x".repeat(200 << 10));
+    let (small, large) = ("Content-Length: 9\r\n\r\nend", "Content-Length: 9999999\r\n\r\nend");
+    let mut open = Vec::new();
+    for (reply, connections) in [(small, 1), (large, 1), (small, 2), (&chunked, 2), (small, 3), (small, 3)] {
+        let mut client = front.begin("GET /", "").await;
+        let server = program.reply(&format!("HTTP/1.1 200 OK\r\n{reply}")).await;
+        read_until(&mut client, "end").await;
+        assert_eq!(*count.borrow(), connections);
+        open.push((client, server));
+    }
+}
