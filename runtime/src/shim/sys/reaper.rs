@@ -49,6 +49,8 @@ pub(crate) fn fork_program(env: &[CString]) -> io::Result<()> {
             Ok(())
         }
         program => {
+            // The kernel would close the pipe before it has set up the new program. So `run` closes it.
+            let _ = rustix::io::fcntl_setfd(&writer, rustix::io::FdFlags::empty());
             execute_again(program, env);
             run(program)
         }
