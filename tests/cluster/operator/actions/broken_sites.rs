@@ -23,6 +23,7 @@ impl Operator {
     pub(super) fn deploy_over_broken_backend(&mut self) -> Outcome {
         let stack = self.site.hosts[MANAGER].is_available().then(|| format!("kiosk{}", self.number()))?;
         self.harmless(Skep, &self.kiosk_files(&stack, 200, 0));
+        self.wait_for_backend(&stack);
         self.must_fail_with_500(&format!("{} --no-rollback", self.kiosk_files(&stack, 500, 0)));
         if self.dice.coin() {
             let client = self.client();
@@ -53,13 +54,19 @@ impl Operator {
             format!("{} --detach=false", operator.deploy_files(&stack, &[json!({"services": services})], &stack))
         };
         self.harmless(Docker, &attached(self, 200));
+        self.wait_for_backend(&stack);
         let result = self.run(Docker, &attached(self, 500));
         assert!(result.code == 1 && result.err.contains(reason), "seed {}: {result:?}", self.seed);
-        wait_for("the earlier backend", SOON, || (self.status_of(&stack)? == "200").then_some(()));
+        self.wait_for_backend(&stack);
         self.harmless(Docker, &attached(self, 204));
         self.expect_status(&stack, "204");
         self.remove_stack(&stack, &stack);
         Some(true)
+    }
+
+    /// Only a site that has had an answer can fail a release.
+    fn wait_for_backend(&self, stack: &str) {
+        wait_for("the good backend", SOON, || (self.status_of(stack)? == "200").then_some(()));
     }
 
     fn status_of(&self, stack: &str) -> Option<String> {
