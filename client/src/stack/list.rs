@@ -90,17 +90,20 @@ pub(super) fn belongs_to(labels: &BTreeMap<String, String>, name: &str) -> bool 
     stack_of(labels).is_some_and(|stack| stack.eq_ignore_ascii_case(name))
 }
 
-async fn all_entries(daemon: &Daemon) -> anyhow::Result<Vec<pb::ServiceEntry>> {
-    Ok(collect(daemon.control().list_services(pb::ListServicesRequest::default()).await?.into_inner()).await?)
+/// Lists the services of a stack, or all services if its name is empty. An older leader always lists all.
+async fn entries(daemon: &Daemon, stack: &str) -> anyhow::Result<Vec<pb::ServiceEntry>> {
+    let request = pb::ListServicesRequest { stack: stack.to_owned(), ..Default::default() };
+    Ok(collect(daemon.control().list_services(request).await?.into_inner()).await?)
 }
 
 pub(super) async fn all_specs(daemon: &Daemon) -> anyhow::Result<impl Iterator<Item = pb::ServiceSpec>> {
-    Ok(all_entries(daemon).await?.into_iter().filter_map(|entry| entry.service?.spec))
+    Ok(entries(daemon, "").await?.into_iter().filter_map(|entry| entry.service?.spec))
 }
 
 /// Returns the specs of the services of a stack.
 pub(crate) async fn specs_of(daemon: &Daemon, name: &str) -> anyhow::Result<Vec<pb::ServiceSpec>> {
-    Ok(all_specs(daemon).await?.filter(|spec| belongs_to(&spec.labels, name)).collect())
+    let specs = entries(daemon, name).await?.into_iter().filter_map(|entry| entry.service?.spec);
+    Ok(specs.filter(|spec| belongs_to(&spec.labels, name)).collect())
 }
 
 /// Does the same as [`specs_of`], but fails if the stack does not exist.
@@ -125,7 +128,7 @@ pub(super) async fn stacks(daemon: &Daemon, flags: &StacksFlags) -> anyhow::Resu
     let mut counts = BTreeMap::<String, usize>::new();
     let (mut asleep, mut degraded) = (BTreeSet::new(), BTreeSet::new());
     let mut tasks = BTreeMap::<String, Vec<pb::TaskSpec>>::new();
-    for entry in all_entries(daemon).await? {
+    for entry in entries(daemon, "").await? {
         let Some(mut spec) = entry.service.and_then(|it| it.spec) else { continue };
         let Some(name) = spec.labels.remove(NAMESPACE_LABEL) else { continue };
         degraded.extend((entry.running < entry.desired && should_keep_running(&spec)).then(|| name.clone()));

@@ -7,6 +7,7 @@ use skep_api::json::spec::ServiceBody;
 use skep_api::json::{meta_id, or_null};
 use skep_engine::container::generated_name;
 use skep_image::registry::Credentials;
+use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb;
 use tonic::{Code, Status};
 
@@ -41,7 +42,9 @@ async fn list(call: Call) -> Answer {
     let daemon = DaemonConnection::to_manager(&call).await?;
     filters.values("label").for_each(|label| call.client.deploy.begin(label));
     let [id_prefixes, name_prefixes] = ["id", "name"].map(|name| filters.values(name).map(str::to_owned).collect());
-    let request = pb::ListServicesRequest { refs: Vec::new(), id_prefixes, name_prefixes };
+    let stack = filters.values("label").find_map(|label| label.strip_prefix(NAMESPACE_LABEL)?.strip_prefix('='));
+    let stack = stack.unwrap_or_default().to_owned();
+    let request = pb::ListServicesRequest { refs: Vec::new(), id_prefixes, name_prefixes, stack };
     let entries = daemon.control().list_services(request).await?.into_inner();
     list_reply(&call, entries, move |entry| {
         let mut shown = service_for_docker(entry.service.as_ref().filter(|service| wants_service(&filters, service))?);

@@ -149,11 +149,12 @@ pub(super) fn list(
     store: &Store,
     request: &pb::ListServicesRequest,
 ) -> Result<ReplyStream<pb::ServiceEntry>, ApiError> {
-    let pb::ListServicesRequest { refs: words, id_prefixes, name_prefixes } = request;
+    let pb::ListServicesRequest { refs: words, id_prefixes, name_prefixes, stack } = request;
     let ids: Vec<ServiceId> = {
         let state = store.read();
         let named: Result<Vec<_>, _> = words.iter().map(|w| lookup::service(&state, w).map(|s| s.id)).collect();
-        let all = state.services().filter(|service| !service.removing);
+        let all = stack.is_empty().then(|| state.services()).into_iter().flatten();
+        let all = all.chain(state.services_of_stack(stack).filter(|_| !stack.is_empty())).filter(|it| !it.removing);
         let all = all.filter(|it| name_prefixes.is_empty() || has_any_prefix(it.spec.name.as_str(), name_prefixes));
         let all =
             all.map(|it| it.id).filter(|id| id_prefixes.is_empty() || has_any_prefix(&id.to_string(), id_prefixes));

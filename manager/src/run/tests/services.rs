@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use skep_proto::model::NodeState;
+use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as FromAgent;
 use skep_proto::pb::control_client::ControlClient;
@@ -69,6 +70,25 @@ async fn wait_for_convergence(world: &World, name: &str) -> pb::ServiceProgress 
         last = progress;
     }
     last
+}
+
+#[tokio::test]
+async fn list_has_only_the_services_of_the_wanted_stack() {
+    let world = World::new(LONG_HEARTBEAT).await;
+    for (name, stack) in [("a", Some("Shop")), ("shop_b", Some("shop_b")), ("c", None), ("d", Some(""))] {
+        let labels = stack.into_iter().map(|stack| (NAMESPACE_LABEL.to_owned(), stack.to_owned())).collect();
+        create(&world, pb::ServiceSpec { labels, ..replicated(name, 0) }).await;
+    }
+    for (stack, expected) in [("sHOP", "a"), ("none", ""), ("", "a c d shop_b")] {
+        let request = pb::ListServicesRequest { stack: stack.to_owned(), ..Default::default() };
+        let mut entries = control_client(&world).await.list_services(request).await.unwrap().into_inner();
+        let mut names = Vec::new();
+        while let Some(entry) = entries.message().await.unwrap() {
+            names.push(entry.service.unwrap().spec.unwrap().name);
+        }
+        names.sort();
+        assert_eq!(names.join(" "), expected, "{stack}");
+    }
 }
 
 #[tokio::test]
