@@ -13,7 +13,6 @@ mod rollout;
 mod routes;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use prost::Message;
 use skep_proto::chain::chain;
@@ -134,12 +133,8 @@ fn restart(policy: &RestartPolicy) -> Result<(), Invalid> {
     if least.is_zero() || window > least {
         return Ok(());
     }
-    let [window_ms, delay_ms, least_ms] = [window, policy.delay, least].map(ms);
+    let [window_ms, delay_ms, least_ms] = [window, policy.delay, least].map(millis);
     Err(Invalid::RestartWindow { attempts, window_ms, delay_ms, least_ms })
-}
-
-fn ms(span: Duration) -> u64 {
-    millis(span)
 }
 
 fn ports(ports: &[PortConfig]) -> Result<(), Invalid> {

@@ -58,6 +58,8 @@ const REMOVED: &[&str] = &[
     "swarm update --backup-note=",
     "NodeEntry.loose_data",
     "HistoryPage.old_nodes",
+    // Only nodes have sent it.
+    "TunnelPart.id",
 ];
 
 /// The releases with claims, routes and snapshots.

@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use skep_proto::model::{
     Autoscale, Availability, Constraint, ContainerSpec, MinAvailable, NodeRole, Protocol, ServiceName, UpdateConfig,
 };

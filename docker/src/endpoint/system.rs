@@ -1,7 +1,8 @@
 //! API endpoints about the daemon itself, for example for `docker info`.
 
 use skep_engine::container::ContainerState;
-use skep_image::registry::registry_name;
+use skep_image::ImageError;
+use skep_wire::registry::registry_name;
 
 use super::{Answer, blocking, container_list, image, volume};
 use crate::call::{Call, Reply, now_ns, read_machine};
@@ -111,7 +112,7 @@ async fn disk_usage(call: Call) -> Answer {
 /// Checks the credentials of `docker login`.
 async fn log_in(mut call: Call) -> Answer {
     let auth: AuthConfig = call.json().await?;
-    let registry = registry_name(&auth.serveraddress)?;
+    let registry = registry_name(&auth.serveraddress).map_err(ImageError::from)?;
     let credentials = credentials_of(auth);
     let credentials = credentials.ok_or_else(|| HttpError::invalid("a user name and a password are required"))?;
     let token = call.api.config.images.registries().log_in_for_token(&registry, &credentials).await?;

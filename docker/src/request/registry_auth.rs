@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::alphabet::{STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use skep_image::registry::{Credentials, registry_name};
 use skep_wire::bodies::AuthConfig;
+use skep_wire::registry::{Credentials, registry_name};
 
 use super::parse_json;
 

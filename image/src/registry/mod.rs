@@ -76,7 +76,6 @@ mod web;
 mod web_client;
 
 pub use connection::use_builtin_name_lookup;
-pub use credentials::registry_name;
 pub use describe::RemoteImage;
 pub use error::{RegistryError, SearchError};
 pub use pin::{PinnedImage, RegistryPin};

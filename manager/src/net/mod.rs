@@ -40,4 +40,5 @@ pub use client::Dialer;
 pub use error::{DialError, NetError};
 pub use links::{NodeFailure, NodeLinks};
 pub use run::{Listener, RequestHandler};
-pub use tls::{TlsSlot, client_config, server_config};
+pub use skep_proto::tls::client_config;
+pub use tls::{TlsSlot, server_config};

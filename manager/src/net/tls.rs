@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{ClientConfig, DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
+use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
 use rustls_pki_types::{CertificateDer, UnixTime};
 use skep_proto::tls::{ALPN, TlsError, identity, nearest_valid_time, provider, root_store};
 use tokio::sync::watch;
@@ -31,15 +31,6 @@ pub fn server_config(certificate: &str, key: &str, root: &str) -> Result<Arc<Ser
         .map_err(TlsError::Identity)?;
     config.alpn_protocols = vec![ALPN.to_vec()];
     Ok(Arc::new(config))
-}
-
-/// Returns the configuration for connections to other managers.
-///
-/// # Errors
-/// If the certificate, the key or the root cannot be read, or if the key does not belong to the
-/// certificate.
-pub fn client_config(certificate: &str, key: &str, root: &str) -> Result<Arc<ClientConfig>, NetError> {
-    Ok(skep_proto::tls::client_config(certificate, key, root)?)
 }
 
 /// The TLS configuration for new connections. It can be replaced while the server runs.

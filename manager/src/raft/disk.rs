@@ -197,7 +197,7 @@ fn read_member(dir: &Path) -> Result<Option<MemberIdentity>, RaftError> {
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(RaftError::File { action: "read", path, source }),
+        Err(source) => return Err(RaftError::file("read", &path)(source)),
     };
     let member = text.trim_end().split_once(' ').and_then(|(origin, id)| {
         let is_founder = ["joined", "founded"].iter().position(|word| *word == origin)? == 1;
@@ -244,7 +244,7 @@ fn lock(path: &Path) -> Result<DirLock, RaftError> {
             Err(fs::TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(LOCK_RETRY),
             Err(fs::TryLockError::WouldBlock) => return Err(RaftError::Locked { path: path.to_owned() }),
             Err(fs::TryLockError::Error(source)) => {
-                return Err(RaftError::File { action: "lock", path: path.to_owned(), source });
+                return Err(RaftError::file("lock", path)(source));
             }
         }
     }

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use skep_common::disk::FileError;
+
 use crate::feature::UnsupportedLevel;
 
 /// The reason why Raft failed to start or to write.
@@ -15,16 +17,8 @@ pub enum RaftError {
         path: PathBuf,
     },
     /// A file operation failed.
-    #[error("{action} {path}")]
-    File {
-        /// The operation that failed, for example `write`.
-        action: &'static str,
-        /// The file or directory.
-        path: PathBuf,
-        /// The I/O error.
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    File(#[from] FileError),
     /// The data key is invalid, or it is missing although encrypted files exist.
     #[error(
         "use the data key {path}: {why}; restore the file from a backup, or, if other managers run, remove this \
@@ -150,8 +144,7 @@ impl RaftError {
     }
 
     /// Returns a function that wraps an I/O error with the attempted action and the path.
-    pub(super) fn file(action: &'static str, path: &std::path::Path) -> impl FnOnce(io::Error) -> Self {
-        let path = path.to_owned();
-        move |source| Self::File { action, path, source }
+    pub(super) fn file<'a>(action: &'static str, path: &'a std::path::Path) -> impl FnOnce(io::Error) -> Self + 'a {
+        skep_common::disk::file_error(action, path)
     }
 }

@@ -148,7 +148,7 @@ impl Manager {
         let ManagerConfig { state_dir, identity, listen, advertise, .. } = config;
         let (store, proposals) = Store::with_newest_level(config.newest_level);
         let NodeIdentity { certificate, key, root, .. } = identity;
-        let dialer = Dialer::new(client_config(certificate, key, root).map_err(ManagerError::Port)?);
+        let dialer = Dialer::new(client_config(certificate, key, root).map_err(|it| ManagerError::Port(it.into()))?);
         let (node, address) = (identity.node, advertise.clone());
         let peers = PeerConfig { dialer: dialer.clone(), node, address, store: store.clone() };
         let home = RaftHome { dir: state_dir.clone(), node_key: config.node_key.clone() };

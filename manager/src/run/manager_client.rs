@@ -125,7 +125,7 @@ impl Manager {
 /// other manager are incompatible.
 pub(super) async fn raft_options(config: &ManagerConfig) -> Result<RaftOptions, ManagerError> {
     let NodeIdentity { certificate, key, root, .. } = &config.identity;
-    let dialer = Dialer::new(client_config(certificate, key, root).map_err(ManagerError::Port)?);
+    let dialer = Dialer::new(client_config(certificate, key, root).map_err(|it| ManagerError::Port(it.into()))?);
     for address in &config.managers {
         let probing = async {
             let channel = dialer.dial(address).await.ok()?;

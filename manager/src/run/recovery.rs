@@ -117,7 +117,8 @@ impl Manager {
         let cluster = state.cluster().ok_or(ManagerError::NoCluster)?;
         let drawn = generate_manager(cluster, NodeDescription::default(), Availability::Drain);
         let NodeIdentity { certificate, key, root, .. } = drawn.map_err(ManagerError::Keys)?.0;
-        let dialer = &Dialer::new(client_config(&certificate, &key, &root).map_err(ManagerError::Port)?);
+        let dialer =
+            &Dialer::new(client_config(&certificate, &key, &root).map_err(|it| ManagerError::Port(it.into()))?);
         let managers =
             state.managers().filter_map(|node| Some((&node.description.hostname, &node.manager.as_ref()?.address)));
         let probes = managers.map(|(name, address)| async move {

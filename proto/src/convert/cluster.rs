@@ -1,7 +1,7 @@
 //! Converts the cluster object between messages and validated values.
 
 use super::error::ConvertError;
-use super::fields::{each, meta, meta_out, moment, moment_ms, required, span_in, span_ms};
+use super::fields::{each, meta, meta_out, millis, moment, moment_ms, required, span_in};
 use super::network::{overlay_settings, overlay_settings_out};
 use crate::model::cluster::DAEMON_GRACE_DEFAULT;
 use crate::model::{
@@ -44,7 +44,7 @@ const RAFT_ELECTION_MS_MAX: u64 = 60_000;
 /// If the heartbeat interval or the election timeout is out of range.
 pub fn raft_timing(heartbeat_ms: u64, election_ms: u64) -> Result<RaftTiming, ConvertError> {
     let default = RaftTiming::default();
-    let or = |ms: u64, default| if ms == 0 { span_ms(default) } else { ms };
+    let or = |ms: u64, default| if ms == 0 { millis(default) } else { ms };
     let (heartbeat, election) = (or(heartbeat_ms, default.heartbeat), or(election_ms, default.election));
     let heartbeats = RAFT_HEARTBEAT_MS_MIN..=RAFT_HEARTBEAT_MS_MAX;
     let spans = heartbeat.saturating_mul(RAFT_HEARTBEATS_MIN)..=RAFT_ELECTION_MS_MAX;
@@ -64,7 +64,7 @@ impl TryFrom<pb::ClusterSpec> for ClusterSpec {
             word.parse::<crate::model::danger::DangerousOption>().map_err(refused)
         };
         let life = CERTIFICATE_MS_MIN..=CERTIFICATE_MS_MAX;
-        let daemon_grace_ms = spec.daemon_grace_ms.unwrap_or(span_ms(DAEMON_GRACE_DEFAULT));
+        let daemon_grace_ms = spec.daemon_grace_ms.unwrap_or(millis(DAEMON_GRACE_DEFAULT));
         Ok(Self {
             task_history_limit: spec.task_history_limit,
             heartbeat: span_in(spec.heartbeat_ms, "the heartbeat period", heartbeat)?,
@@ -89,15 +89,15 @@ impl From<&ClusterSpec> for pb::ClusterSpec {
             (SnapshotSettings::default(), |number: u64, default: u64| if number == default { 0 } else { number });
         Self {
             task_history_limit: spec.task_history_limit,
-            heartbeat_ms: span_ms(spec.heartbeat),
+            heartbeat_ms: millis(spec.heartbeat),
             hides_backup_note: spec.declines_automatic_target,
             encryption: spec.encryption.into(),
-            daemon_grace_ms: (spec.daemon_grace != DAEMON_GRACE_DEFAULT).then(|| span_ms(spec.daemon_grace)),
-            certificate_life_ms: span_ms(spec.certificate_life),
+            daemon_grace_ms: (spec.daemon_grace != DAEMON_GRACE_DEFAULT).then(|| millis(spec.daemon_grace)),
+            certificate_life_ms: millis(spec.certificate_life),
             autolock: spec.autolock,
             denied_options: spec.denied.iter().map(|option| option.to_string()).collect(),
-            raft_heartbeat_ms: span_ms(spec.raft.heartbeat),
-            raft_election_ms: span_ms(spec.raft.election),
+            raft_heartbeat_ms: millis(spec.raft.heartbeat),
+            raft_election_ms: millis(spec.raft.election),
             address_pools,
             subnet_bits,
             data_path_port,
@@ -233,7 +233,7 @@ mod tests {
     fn raft_timing_outside_the_allowed_range_is_refused() {
         assert_eq!(raft_timing(0, 0), Ok(RaftTiming::default()));
         let timing = raft_timing(50, 0).unwrap();
-        assert_eq!((span_ms(timing.heartbeat), span_ms(timing.election)), (50, 1_000));
+        assert_eq!((millis(timing.heartbeat), millis(timing.election)), (50, 1_000));
         for (heartbeat, election) in [(9, 0), (10_001, 60_000), (100, 499), (1_000, 0), (100, 60_001), (u64::MAX, 0)] {
             assert!(raft_timing(heartbeat, election).is_err(), "{heartbeat} {election}");
         }

@@ -5,7 +5,7 @@
 use prost::Message;
 
 use super::error::ConvertError;
-use super::fields::{each, in_range, span, span_ms};
+use super::fields::{each, in_range, millis, span};
 use crate::model::ContainerSpec;
 use crate::model::container::{
     CgroupSettings, Device, HealthCheck, HealthTest, Hook, LogDriver, PreStartStep, Privileges, Ulimit,
@@ -68,7 +68,7 @@ impl From<&ContainerSpec> for pb::ContainerSpec {
         let ulimit = |Ulimit { name, soft, hard }| pb::Ulimit { name, soft, hard };
         let LogDriver { name, options } = spec.log_driver.clone();
         Self {
-            stop_grace_ms: span_ms(spec.stop_grace),
+            stop_grace_ms: millis(spec.stop_grace),
             image: spec.image.clone(),
             image_digest: spec.image_digest.clone(),
             command: spec.command.clone(),
@@ -151,11 +151,11 @@ impl From<HealthCheck> for pb::HealthCheck {
         };
         Self {
             test,
-            interval_ms: span_ms(part.interval),
-            timeout_ms: span_ms(part.timeout),
+            interval_ms: millis(part.interval),
+            timeout_ms: millis(part.timeout),
             retries: part.retries,
-            start_period_ms: span_ms(part.start_period),
-            start_interval_ms: span_ms(part.start_interval),
+            start_period_ms: millis(part.start_period),
+            start_interval_ms: millis(part.start_interval),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::error::ConvertError;
-use crate::model::moment::millis;
+pub(super) use crate::model::moment::millis;
 use crate::model::{Meta, Moment};
 use crate::pb;
 
@@ -59,11 +59,6 @@ pub(super) fn span_text(ms: u64) -> String {
     let units = [(24 * 3_600_000, " days"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let whole = units.into_iter().find(|(unit, _)| ms >= *unit && ms.is_multiple_of(*unit));
     whole.map_or_else(|| format!("{ms}ms"), |(unit, name)| format!("{}{name}", ms / unit))
-}
-
-/// Returns a duration in milliseconds.
-pub(super) fn span_ms(span: Duration) -> u64 {
-    millis(span)
 }
 
 /// Returns the number if it is within its bounds.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::error::ConvertError;
-use super::fields::{each, in_range, moment, moment_ms, span, span_in, span_ms, unknown};
+use super::fields::{each, in_range, millis, moment, moment_ms, span, span_in, unknown};
 use crate::model::{
     ConcurrencyPolicy, JOB_HISTORY_MAX, JobRun, JobSettings, JobStatus, MissedRuns, Moment, RunCause, RunState,
     Schedule, Zone,
@@ -45,7 +45,7 @@ impl From<&JobSettings> for pb::JobSettings {
             ConcurrencyPolicy::Replace => pb::ConcurrencyPolicy::Replace,
             ConcurrencyPolicy::Allow => pb::ConcurrencyPolicy::Allow,
         };
-        let ms = |span: Option<Duration>| span.map_or(0, span_ms);
+        let ms = |span: Option<Duration>| span.map_or(0, millis);
         Self {
             backoff_limit: part.backoff_limit,
             time_limit_ms: ms(part.time_limit),

@@ -1,7 +1,7 @@
 //! Converts placement rules and generic resources between messages and validated values.
 
 use super::error::ConvertError;
-use super::fields::{span, span_in, span_ms};
+use super::fields::{millis, span, span_in};
 use crate::model::{
     Affinity, Constraint, GenericResource, Moment, MoveStatus, NodeId, Operand, Placement, PlacementStatus, Platform,
     Strategy, TaskId, VolumeNode,
@@ -51,8 +51,8 @@ impl From<&Placement> for pb::Placement {
             affinities: part.affinities.iter().map(affinity).collect(),
             binpack: part.strategy == Strategy::Binpack,
             priority: part.priority,
-            volume_move_after_ms: part.volume_move_after.map(span_ms),
-            rebalance_every_ms: part.rebalance_every.map_or(0, span_ms),
+            volume_move_after_ms: part.volume_move_after.map(millis),
+            rebalance_every_ms: part.rebalance_every.map_or(0, millis),
         }
     }
 }

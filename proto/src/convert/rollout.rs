@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::error::ConvertError;
-use super::fields::{exact_span, in_range, moment, moment_ms, port, required, span, span_ms, span_rest_ns, unknown};
+use super::fields::{exact_span, in_range, millis, moment, moment_ms, port, required, span, span_rest_ns, unknown};
 use super::spec::REPLICAS_MAX;
 use crate::model::rollout::DEADLINE_DEFAULT;
 use crate::model::spec::MONITOR_DEFAULT;
@@ -26,7 +26,7 @@ pub(super) fn span_or(ms: u64, field: &'static str, default: Duration) -> Result
 
 /// Converts a duration to milliseconds. Returns zero if the duration equals `default`.
 pub(super) fn span_ms_unless(span: Duration, default: Duration) -> u64 {
-    if span == default { 0 } else { span_ms(span) }
+    if span == default { 0 } else { millis(span) }
 }
 
 impl TryFrom<pb::UpdateConfig> for UpdateConfig {
@@ -66,10 +66,10 @@ impl From<&UpdateConfig> for pb::UpdateConfig {
         };
         Self {
             parallelism: part.parallelism,
-            delay_ms: span_ms(part.delay),
+            delay_ms: millis(part.delay),
             delay_rest_ns: span_rest_ns(part.delay),
             start_first: part.start_first,
-            monitor_ms: span_ms(part.monitor),
+            monitor_ms: millis(part.monitor),
             failure_action: failure_action.into(),
             max_failure_ratio: part.max_failure_ratio.share() as f32,
             deadline_ms: span_ms_unless(part.deadline, DEADLINE_DEFAULT),
@@ -180,7 +180,7 @@ impl From<&Autoscale> for pb::Autoscale {
             cpu_percent: part.cpu_percent.unwrap_or(0),
             memory_percent: part.memory_percent.unwrap_or(0),
             metric: part.metric.as_ref().map(Into::into),
-            quiet_ms: span_ms(part.quiet),
+            quiet_ms: millis(part.quiet),
         }
     }
 }

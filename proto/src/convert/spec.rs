@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::error::ConvertError;
-use super::fields::{each, exact_span, in_range, port, required, span, span_ms, span_rest_ns, unknown};
+use super::fields::{each, exact_span, in_range, millis, port, required, span, span_rest_ns, unknown};
 use super::network::{endpoint_mode, optional_address, optional_text};
 use super::rollout::{span_ms_unless, span_or};
 use crate::model::disconnect::{STOP_AFTER_MAX, STOP_AFTER_MIN};
@@ -161,7 +161,7 @@ impl From<&TaskSpec> for pb::TaskSpec {
             restart: Some((&spec.restart).into()),
             placement: Some((&spec.placement).into()),
             force_update: spec.force_update,
-            stop_after_ms: spec.on_disconnect.stops_after().map_or(0, span_ms),
+            stop_after_ms: spec.on_disconnect.stops_after().map_or(0, millis),
         }
     }
 }
@@ -170,7 +170,7 @@ fn on_disconnect(stop_after_ms: u64) -> Result<OnDisconnect, ConvertError> {
     if stop_after_ms == 0 {
         return Ok(OnDisconnect::Keep);
     }
-    let (min, max) = (span_ms(STOP_AFTER_MIN), span_ms(STOP_AFTER_MAX));
+    let (min, max) = (millis(STOP_AFTER_MIN), millis(STOP_AFTER_MAX));
     in_range(stop_after_ms, "the milliseconds after which a cut-off node stops the task", min, max)?;
     Ok(OnDisconnect::StopAfter(Duration::from_millis(stop_after_ms)))
 }
@@ -219,11 +219,11 @@ impl From<&RestartPolicy> for pb::RestartPolicy {
         };
         Self {
             condition: condition.into(),
-            delay_ms: span_ms(policy.delay),
+            delay_ms: millis(policy.delay),
             delay_rest_ns: span_rest_ns(policy.delay),
             max_delay_ms: span_ms_unless(policy.max_delay, RESTART_MAX_DELAY_DEFAULT),
             max_attempts: policy.max_attempts.unwrap_or(0),
-            window_ms: policy.window.map_or(0, span_ms),
+            window_ms: policy.window.map_or(0, millis),
         }
     }
 }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use skep_common::disk::FileError;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::credentials::{Credentials, DockerConfig, HelperEntry, server_key};
@@ -33,16 +34,8 @@ pub enum CredentialError {
     #[error("find the file with credentials: HOME is not set; set it, or set DOCKER_CONFIG to a directory")]
     NoHome,
     /// A file operation failed.
-    #[error("{action} {path}")]
-    File {
-        /// The operation that failed.
-        action: &'static str,
-        /// Path of the file.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    File(#[from] FileError),
     /// The file is not valid JSON.
     #[error("read {path}: it is not valid JSON; correct it or remove it")]
     Invalid {
@@ -246,7 +239,7 @@ impl CredentialStore {
     }
 
     fn failed(&self, action: &'static str, source: io::Error) -> CredentialError {
-        CredentialError::File { action, path: self.path.clone(), source }
+        FileError { action, path: self.path.clone(), source }.into()
     }
 }
 

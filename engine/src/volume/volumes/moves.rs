@@ -180,7 +180,12 @@ impl Volumes {
         set_link(&from, MOVE, COMMITTED)?;
         self.inner.dir.discard(name, false)?;
         fs::rename(&from, &to).map_err(file_error("rename", &from))?;
-        // Ended containers that refer to the old copy keep their reservations.
+        self.announce_copy(name, record);
+        self.sync_parents()
+    }
+
+    /// Announces a copy that has taken the place of a volume. Ended containers keep their reservations.
+    pub(super) fn announce_copy(&self, name: &str, record: VolumeRecord) {
         let volume = {
             let mut state = self.inner.state.lock();
             let volume = state.volumes.entry(name.to_owned()).or_insert_with(|| record.clone().into());
@@ -188,7 +193,6 @@ impl Volumes {
             volume.clone()
         };
         self.publish("create", name, &volume);
-        self.sync_parents()
     }
 
     /// Like [`Self::install`], and returns whether this machine has the volume then. If not, the copy

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use skep_common::kept_volume::UNOWNED;
 
@@ -142,14 +141,7 @@ impl Volumes {
             }
         }
         fs::rename(&from, &to).map_err(file_error("rename", &from))?;
-        // Ended containers that refer to the name keep their reservations.
-        let volume = {
-            let mut state = self.inner.state.lock();
-            let volume = state.volumes.entry(name.to_owned()).or_insert_with(|| record.clone().into());
-            volume.record = Arc::new(record);
-            volume.clone()
-        };
-        self.publish("create", name, &volume);
+        self.announce_copy(name, record);
         sync_directory(&self.inner.dir.volume(""))
     }
 

@@ -126,7 +126,7 @@ fn read(dir: &Path) -> Result<Option<StoredKeys>, RaftError> {
     let file = match File::open(&path) {
         Ok(file) => file,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(RaftError::File { action: "open", path, source }),
+        Err(source) => return Err(RaftError::file("open", &path)(source)),
     };
     let mut bytes = Zeroizing::new(Vec::with_capacity(128));
     file.take(FILE_LEN_MAX).read_to_end(&mut bytes).map_err(RaftError::file("read", &path))?;

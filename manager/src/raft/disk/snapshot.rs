@@ -56,7 +56,7 @@ fn write_file(
     let file = dir.call("create", path, create)?;
     let header = SnapshotHeader { index: metadata.index, salt: random() };
     let key = dir.keys().file_key(&header.salt);
-    let chunks = reader.map(|chunk| Ok(Frame::Chunk(chunk.map_err(RaftError::SnapshotReplaced)?)));
+    let chunks = reader.map(|chunk| chunk.map(Frame::Chunk).map_err(RaftError::SnapshotReplaced));
     let frames = std::iter::once(Ok(Frame::Metadata(metadata.clone()))).chain(chunks).chain([Ok(Frame::End)]);
     let mut out = BufWriter::with_capacity(BUFFER_BYTES, &file);
     dir.call("write", path, || out.write_all(&header.encode()))?;

@@ -145,7 +145,7 @@ impl Wal {
     pub(in super::super) fn append(&mut self, dir: &RaftDir, content: &LogRecord) -> Result<(), RaftError> {
         let is_small = || content.entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>() <= RESERVE_BYTES / 4;
         match self.write_record(dir, content) {
-            Err(RaftError::File { source, .. }) if is_full(&source) && self.reserve.is_kept() && is_small() => {
+            Err(RaftError::File(error)) if is_full(&error.source) && self.reserve.is_kept() && is_small() => {
                 self.start_new_file(dir)?;
                 self.write_record(dir, content)
             }
