@@ -269,76 +269,49 @@ impl ServiceWait {
 }
 
 async fn follow(daemon: &Daemon, id: &str, wait: &mut ServiceWait) -> anyhow::Result<()> {
-    let mut tries = 0;
-    loop {
-        let mut take = |progress| {
-            // The retry limit applies to consecutive failures, so each received message resets the
-            // counter.
-            tries = 0;
-            wait.update(progress)
-        };
-        let error = match watch_once(daemon, id, false, &mut take).await {
-            Ok(true) => return Ok(()),
-            // The daemon ended the watch because an older version of the service converged. Start a
-            // new watch for the requested version.
-            Ok(false) => Status::unavailable("the daemon ended the watch of the service"),
-            Err(WatchError::Daemon(status)) => status,
-            Err(WatchError::Local(error)) => return Err(error),
-        };
-        retry_after_delay(&mut tries, error).await?;
-    }
+    watch_service(daemon, id, false, &mut |progress| wait.update(progress)).await
 }
 
 async fn follow_removal(daemon: &Daemon, id: &str, last: &mut Option<pb::ServiceProgress>) -> anyhow::Result<()> {
-    let mut tries = 0;
-    loop {
-        let mut take = |progress: pb::ServiceProgress| {
-            tries = 0;
-            let removed = progress.removed;
-            *last = Some(progress);
-            Ok(removed)
-        };
-        let error = match watch_once(daemon, id, true, &mut take).await {
-            Ok(true) => return Ok(()),
-            Ok(false) => Status::unavailable("the daemon ended the watch of the service"),
-            Err(WatchError::Daemon(status)) if status.code() == Code::NotFound => return Ok(()),
-            Err(WatchError::Daemon(status)) => status,
-            Err(WatchError::Local(error)) => return Err(error),
-        };
-        retry_after_delay(&mut tries, error).await?;
-    }
+    let watched = watch_service(daemon, id, true, &mut |progress| Ok(last.insert(progress).removed)).await;
+    watched.or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })
 }
 
-/// The error that ended a watch early.
-pub(crate) enum WatchError {
-    /// The connection or the daemon has failed.
-    Daemon(Status),
-    /// The message callback returned an error.
-    Local(anyhow::Error),
+/// Returns whether a watch has failed because its service does not exist.
+pub(crate) fn is_gone(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<Status>().is_some_and(|status| status.code() == Code::NotFound)
 }
 
-impl From<Status> for WatchError {
-    fn from(status: Status) -> Self {
-        Self::Daemon(status)
-    }
-}
-
-/// Watches a service and passes each message to the callback `take`. Returns true if the callback
-/// has ended the wait.
-pub(crate) async fn watch_once(
+/// Passes each progress of a service to `take`, until that returns true.
+///
+/// # Errors
+/// If `take` fails, or if the daemon fails too often in a row.
+pub(crate) async fn watch_service(
     daemon: &Daemon,
     id: &str,
     until_removed: bool,
     take: &mut dyn FnMut(pb::ServiceProgress) -> anyhow::Result<bool>,
-) -> Result<bool, WatchError> {
-    let request = pb::WatchServiceRequest { r#ref: id.to_owned(), until_removed };
-    let mut stream = daemon.control().watch_service(request).await?.into_inner();
-    while let Some(progress) = stream.message().await? {
-        if take(progress).map_err(WatchError::Local)? {
-            return Ok(true);
+) -> anyhow::Result<()> {
+    let mut tries = 0;
+    loop {
+        let watch = async {
+            let request = pb::WatchServiceRequest { r#ref: id.to_owned(), until_removed };
+            let mut stream = daemon.control().watch_service(request).await?.into_inner();
+            while let Some(progress) = stream.message().await? {
+                tries = 0;
+                match take(progress) {
+                    Ok(false) => {}
+                    end => return Ok(end.map(drop)),
+                }
+            }
+            // An older version of the service has converged.
+            Err(Status::unavailable("the daemon ended the watch of the service"))
+        };
+        match watch.await {
+            Ok(end) => return end,
+            Err(status) => retry_after_delay(&mut tries, status).await?,
         }
     }
-    Ok(false)
 }
 
 /// Counts a failed attempt, and waits before the next one.

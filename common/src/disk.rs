@@ -44,6 +44,17 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
     File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
 }
 
+/// Turns the error for a missing file into `None`.
+///
+/// # Errors
+/// All other errors remain.
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 /// A failed operation on a file or a directory.
 #[derive(Debug, thiserror::Error)]
 #[error("{action} {}", path.display())]

@@ -22,6 +22,7 @@ pub mod request_path;
 pub mod shell;
 pub mod size;
 pub mod sys;
+pub mod task;
 pub mod terminal;
 pub mod text;
 pub mod tls;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 pub use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
+use skep_common::disk::if_exists;
 pub use skep_proto::disk::{create_private_dir, replace};
 
 /// An exclusive lock on a directory, which keeps other daemons from using it. The lock is released
@@ -173,12 +174,7 @@ pub fn write_swarm(data_dir: &Path, swarm: &SwarmFile) -> anyhow::Result<()> {
 /// If the file cannot be removed.
 pub(crate) fn remove_swarm(data_dir: &Path) -> anyhow::Result<()> {
     let path = swarm_path(data_dir);
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("remove {}", path.display()))
-        }
-        _ => Ok(()),
-    }
+    if_exists(fs::remove_file(&path)).map(drop).with_context(|| format!("remove {}", path.display()))
 }
 
 /// Returns the id of the daemon. The id is created at the first start and never changes.

@@ -1,7 +1,6 @@
 //! Opens and removes the unix sockets of the daemon.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -9,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use nix::sys::socket::{MsgFlags, recv};
+use skep_common::disk::if_exists;
 use tokio::io::Interest;
 use tokio::net::{UnixListener, UnixStream};
 
@@ -36,12 +36,7 @@ pub(crate) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
 }
 
 pub(crate) fn remove_socket(path: &Path) -> anyhow::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("remove {}", path.display()))
-        }
-        _ => Ok(()),
-    }
+    if_exists(fs::remove_file(path)).map(drop).with_context(|| format!("remove {}", path.display()))
 }
 
 /// Waits for the first bytes of a client, and returns whether they begin an HTTP/2 connection. The

@@ -14,16 +14,3 @@ pub mod backup;
 pub mod bodies;
 pub mod build;
 pub mod registry;
-
-/// Runs a blocking function, such as disk I/O, on a separate thread. A panic in the function
-/// propagates to the caller.
-pub async fn blocking<T: Send + 'static>(function: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(function).await {
-        Ok(value) => value,
-        Err(error) => match error.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            // Tokio is shutting down and will drop this future.
-            Err(_) => std::future::pending().await,
-        },
-    }
-}

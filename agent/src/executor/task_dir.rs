@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use prost::Message;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use skep_common::disk::if_exists;
 use skep_proto::model::{FileReference, TaskId};
 use skep_proto::pb;
 use skep_runtime::disk::replace_with_sync;
@@ -143,10 +144,7 @@ impl TaskDir {
 
     pub(super) fn remove(&self) -> io::Result<()> {
         self.detach_files();
-        match fs::remove_dir_all(&self.0) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            result => result,
-        }
+        if_exists(fs::remove_dir_all(&self.0)).map(drop)
     }
 }
 

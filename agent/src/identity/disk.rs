@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use skep_common::disk::file_error;
+use skep_common::disk::if_exists;
 use skep_proto::disk::{create_private_dir, replace};
 use skep_proto::model::NodeRole;
 
@@ -184,10 +185,7 @@ pub fn remove(data_dir: &Path) -> Result<(), IdentityError> {
 
 #[expect(clippy::disallowed_methods, reason = "driver: owns the certificates' files")]
 fn unlink(path: &Path) -> Result<(), IdentityError> {
-    match std::fs::remove_file(path) {
-        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(file_error("write", path)(source)),
-        _ => Ok(()),
-    }
+    if_exists(std::fs::remove_file(path)).map(drop).map_err(file_error("write", path))
 }
 
 /// Reads the file with the key pair and the file with the root certificates.

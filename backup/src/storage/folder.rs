@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use skep_common::disk::if_exists;
 
 use super::{OBJECT_BYTES_MAX, Storage, StoredObject, TARGET_MARKER, check_name, is_object_name, missing};
 use crate::error::{RepoError, RepoErrorKind, Result};
@@ -90,13 +91,6 @@ impl Storage for FolderStorage {
 
 fn refusal(verb: &str, path: &Path, error: &io::Error) -> RepoError {
     RepoError::new(RepoErrorKind::Refused, format!("failed to {verb} {}: {error}", path.display()))
-}
-
-fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use skep_common::disk::if_exists;
 use skep_wire::build::follow_links;
 
 use super::{FileKind, FileList, FileNode};
@@ -97,10 +98,7 @@ fn walk_list(files: &BTreeMap<PathBuf, Arc<FileNode>>, dir: &Path, enters: impl 
 }
 
 fn examine(path: &Path) -> io::Result<Option<Metadata>> {
-    match fs::symlink_metadata(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        found => found.map(Some),
-    }
+    if_exists(fs::symlink_metadata(path))
 }
 
 impl FileTree {

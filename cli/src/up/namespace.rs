@@ -2,13 +2,13 @@
 //! inside.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::thread;
 
 use anyhow::{Context, anyhow};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
+use skep_common::disk::if_exists;
 
 /// Directory in which `ip netns` keeps its namespaces.
 const NETNS_DIR: &str = "/run/netns";
@@ -83,10 +83,5 @@ pub(crate) fn remove(name: &str) -> anyhow::Result<()> {
     let path = path(name);
     // Ignore errors: if `up` was killed early, the namespace may not be mounted.
     let _ = umount2(&path, MntFlags::MNT_DETACH);
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("remove {}", path.display()))
-        }
-        _ => Ok(()),
-    }
+    if_exists(fs::remove_file(&path)).map(drop).with_context(|| format!("remove {}", path.display()))
 }

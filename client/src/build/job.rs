@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use hyper::StatusCode;
+use skep_common::disk::if_exists;
 use skep_wire::build::session::UPLOAD_URL;
 use skep_wire::build::{BuildOutput, ClientDockerfile, NativeBuild, OWN_BASES};
 
@@ -210,10 +211,7 @@ fn read_file(path: &Path) -> anyhow::Result<ClientDockerfile> {
 }
 
 fn read_ignore_file(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
-    match fs::File::open(path).and_then(read_text) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        text => text.map(Some).with_context(|| format!("read {}", path.display())),
-    }
+    if_exists(fs::File::open(path).and_then(read_text)).with_context(|| format!("read {}", path.display()))
 }
 
 fn read_text(source: impl Read) -> io::Result<Vec<u8>> {

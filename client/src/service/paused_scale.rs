@@ -8,7 +8,6 @@
 use anyhow::bail;
 use skep_proto::pb;
 use tokio::time::{Instant, sleep_until, timeout};
-use tonic::Status;
 
 use crate::connect::Daemon;
 use crate::convergence;
@@ -19,7 +18,7 @@ use crate::format::progress::{Screen, WaitPhase, lines};
 use crate::format::units::go_duration;
 use crate::outcome::failed_task;
 use crate::output::{draw_progress, print_to_stderr, progress_output};
-use crate::wait::{WaitFlags, WatchError, converge_until, interrupted, retry_after_delay, watch_once};
+use crate::wait::{WaitFlags, converge_until, interrupted, watch_service};
 
 /// The scaling progress of a service whose update is paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,23 +95,14 @@ impl PausedWait {
     /// Watches the service until its [`ScaleStep`] differs from `current`, and returns the new
     /// step.
     async fn step_after(&mut self, daemon: &Daemon, current: ScaleStep) -> anyhow::Result<ScaleStep> {
-        let (id, mut step, mut tries) = (self.target.id.clone(), current, 0);
-        loop {
-            let mut take = |progress: pb::ServiceProgress| -> anyhow::Result<bool> {
-                tries = 0;
-                step = step_of(&progress, &self.target.name)?;
-                self.show(progress)?;
-                Ok(step != current)
-            };
-            let result = watch_once(daemon, &id, false, &mut take).await;
-            let error = match result {
-                Ok(true) => return Ok(step),
-                Ok(false) => Status::unavailable("the daemon ended the watch of the service"),
-                Err(WatchError::Daemon(status)) => status,
-                Err(WatchError::Local(error)) => return Err(error),
-            };
-            retry_after_delay(&mut tries, error).await?;
-        }
+        let (id, mut step) = (self.target.id.clone(), current);
+        let mut take = |progress: pb::ServiceProgress| {
+            step = step_of(&progress, &self.target.name)?;
+            self.show(progress)?;
+            Ok(step != current)
+        };
+        watch_service(daemon, &id, false, &mut take).await?;
+        Ok(step)
     }
 
     /// Draws the progress display. Running tasks are counted regardless of their spec version.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use serde_yaml::{Mapping, Value};
+use skep_common::disk::if_exists;
 use skep_proto::pb;
 
 use super::path::absolute;
@@ -60,10 +61,7 @@ impl Loader<'_> {
     /// Returns the text of a file in the working directory, unless it is missing.
     fn optional_text(&mut self, name: &str) -> Result<Option<String>> {
         let path = absolute(&self.options.working_directory, name);
-        match self.lossy_text(&path)? {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            text => text.map(Some).map_err(|error| self.place(&path).error(error.to_string())),
-        }
+        if_exists(self.lossy_text(&path)?).map_err(|error| self.place(&path).error(error.to_string()))
     }
 
     /// Returns the commands of the Procfile by their names.

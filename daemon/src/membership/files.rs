@@ -1,12 +1,12 @@
 //! The files of a swarm on this machine: the settings, the keys, and the manager's state.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use skep_agent::identity;
 use skep_agent::vault::Vault;
+use skep_common::disk::if_exists;
 use skep_manager::raft::sibling_dirs;
 use skep_proto::model::FeatureLevel;
 
@@ -64,10 +64,5 @@ impl SwarmFiles {
 }
 
 fn remove_dir(dir: &Path) -> anyhow::Result<()> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("remove {}", dir.display()))
-        }
-        _ => Ok(()),
-    }
+    if_exists(fs::remove_dir_all(dir)).map(drop).with_context(|| format!("remove {}", dir.display()))
 }

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
 use skep_agent::identity::client::JoinOptions;
+use skep_common::disk::if_exists;
 use skep_proto::disk::{replace, wipe};
 use skep_proto::model::{Availability, JoinAttempt};
 
@@ -140,20 +141,11 @@ fn read(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
 /// Overwrites the file with zeros, if it exists. This erases the token in case the run directory is
 /// on a disk instead of in memory.
 fn wipe_if_present(path: &Path) -> std::io::Result<()> {
-    match OpenOptions::new().write(true).open(path) {
-        Ok(file) => wipe(&file),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
-    }
+    if_exists(OpenOptions::new().write(true).open(path))?.map_or(Ok(()), |file| wipe(&file))
 }
 
 fn remove(path: &Path) -> anyhow::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("remove {}", path.display()))
-        }
-        _ => Ok(()),
-    }
+    if_exists(fs::remove_file(path)).map(drop).with_context(|| format!("remove {}", path.display()))
 }
 
 impl From<Availability> for StoredAvailability {

@@ -12,7 +12,7 @@
 
 use futures_util::future::BoxFuture;
 use http::Method;
-pub(crate) use skep_wire::blocking;
+pub(crate) use skep_common::task::blocking;
 pub(crate) use swarm::image::DescribedImage;
 
 pub(crate) use self::rights::RouteRule;

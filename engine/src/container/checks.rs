@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use skep_common::task::blocking;
 use skep_runtime::container::{ExecSpec, RunningExec, StreamSelection};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
@@ -114,7 +115,7 @@ impl Engine {
             true if record.is_transient => self.save(record, state).await,
             true => {
                 let records = self.records.clone();
-                super::blocking(move || records.save_state(&record.id, &state, false)).await
+                blocking(move || records.save_state(&record.id, &state, false)).await
             }
             false => Ok(()),
         };

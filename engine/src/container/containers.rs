@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
+use skep_common::task::blocking;
 use skep_runtime::Runtime;
 use skep_runtime::container::{
     ExecSpec, LogTarget, ProcessInfo, ProgramStreams, ResourceUsage, StreamSelection, TerminalSize,
@@ -17,7 +18,7 @@ use tokio::sync::mpsc;
 
 use super::change::UpdateRequest;
 use super::docker_paths::DockerPaths;
-use super::engine::{Engine, blocking};
+use super::engine::Engine;
 use super::exec_programs::check_running;
 use super::instance::{Awaited, Container, RunStage};
 use super::machine::{LocalMachine, MachineAccess};

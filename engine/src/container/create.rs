@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use skep_common::task::blocking;
 use skep_image::Image;
 use skep_runtime::container::command;
 use skep_runtime::{ContainerId, RuntimeError};
@@ -57,7 +58,7 @@ impl Engine {
             self.machine.temporary_home(id)
         } else {
             let (records, id) = (self.records.clone(), id.to_string());
-            super::blocking(move || records.create_home(&id)).await?
+            blocking(move || records.create_home(&id)).await?
         };
         let container = Container::new(id.clone(), record, StoredState::default(), home);
         let built = match self.store_new(&container, image.layers).await {
@@ -135,7 +136,7 @@ impl Engine {
         let (id, anonymous) = (record.id.clone(), record.anonymous_volumes.clone());
         if record.is_transient && !anonymous.is_empty() {
             let (records, id) = (self.records.clone(), id.clone());
-            super::blocking(move || records.save_volumes(&id, &anonymous)).await?;
+            blocking(move || records.save_volumes(&id, &anonymous)).await?;
         }
         let wanted = record.config.volumes.clone();
         self.save(record, StoredState::default()).await?;
@@ -146,7 +147,7 @@ impl Engine {
                 let Record { config, image_id, .. } = container.current().record.clone();
                 let (volumes, image, dirs) =
                     (self.machine.volumes().clone(), self.machine.image(&image_id).await?, dirs.clone());
-                super::blocking(move || project_volumes::prepare(&volumes, &config, &dirs, &image)).await?;
+                blocking(move || project_volumes::prepare(&volumes, &config, &dirs, &image)).await?;
             }
             self.machine.fill_volumes(wanted, layers).await?;
             container.current().record.volume_dirs = dirs;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use skep_common::task::{blocking, value_of};
 use skep_runtime::lifecycle::Throttle;
-use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -157,20 +157,5 @@ impl Engine {
         if let Err(error) = blocking(move || records.save_state(&id, &state, is_synced)).await {
             tracing::warn!(container.id = %container.id, %error, "the state of a container cannot be stored");
         }
-    }
-}
-
-/// Runs `work` on a separate thread, because it can block. If `work` panics, the caller panics,
-/// too.
-pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    value_of(tokio::task::spawn_blocking(work).await).await
-}
-
-async fn value_of<T>(result: Result<T, JoinError>) -> T {
-    match result.map_err(JoinError::try_into_panic) {
-        Ok(value) => value,
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // Tokio is shutting down and has cancelled the work, so no caller needs the result.
-        Err(Err(_)) => std::future::pending().await,
     }
 }

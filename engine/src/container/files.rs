@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Read, Write};
 use std::thread;
 
+use skep_common::task::blocking;
 use skep_image::{Image, ImageConfig, ImageStore, LayerFiles, NewLayer};
 use skep_runtime::files::{ChangeKind, ContainerFiles, FilesError, PathStat, WriteOptions};
 use tokio::task::JoinError;
 
 use super::access::FilesAccess;
 use super::transfer::{ClientStream, Interruption};
-use super::{Containers, FoundFiles, blocking};
+use super::{Containers, FoundFiles};
 use crate::container::{ContainerDetails, ContainerError, ContainerState};
 use crate::event::{EventKind, Events};
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use async_trait::async_trait;
+use skep_common::task::blocking;
 use skep_image::{Image, ImageError};
 use skep_runtime::container::{
     ExecSpec, ProcessInfo, ProgramStreams, ResourceUsage, RunningExec, StreamSelection, TerminalSize,
@@ -90,7 +91,7 @@ pub(super) struct LocalMachine {
 impl LocalMachine {
     async fn with_volumes<T: Send + 'static>(&self, work: impl FnOnce(&Volumes) -> T + Send + 'static) -> T {
         let volumes = self.volumes.clone();
-        super::blocking(move || work(&volumes)).await
+        blocking(move || work(&volumes)).await
     }
 }
 
@@ -191,12 +192,12 @@ impl MachineAccess for LocalMachine {
 
     async fn image(&self, reference: &str) -> Result<Image, ImageError> {
         let (images, reference) = (self.runtime.images().clone(), reference.to_owned());
-        super::blocking(move || images.get(&reference)).await
+        blocking(move || images.get(&reference)).await
     }
 
     async fn keep_image(&self, container: &str, image: &str, is_running: bool) -> Result<(), ImageError> {
         let (images, container, image) = (self.runtime.images().clone(), container.to_owned(), image.to_owned());
-        super::blocking(move || images.keep_for_container(&container, &image, is_running)).await
+        blocking(move || images.keep_for_container(&container, &image, is_running)).await
     }
 
     fn release_image(&self, container: &str) {

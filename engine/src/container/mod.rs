@@ -126,7 +126,6 @@ pub use details::{
     WaitedExit,
 };
 pub use docker_paths::BindSource;
-use engine::blocking;
 pub use error::ContainerError;
 pub use files::{CommitRequest, WriteFilesOptions};
 pub use halt::halt;

@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
+use skep_common::task::blocking;
 use skep_runtime::{ContainerId, ContainerInfo, ContainerStatus};
 
-use super::engine::{Engine, blocking};
+use super::engine::Engine;
 use super::instance::{Container, Run, RunStage};
 use super::record_files::{FoundRecords, StoredContainer, StoredState};
 use crate::container::lifecycle::{Lifecycle, NextStep};

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skep_common::disk::if_exists;
 use skep_runtime::disk::replace_with_sync;
 
 use crate::container::lifecycle::Lifecycle;
@@ -138,20 +139,16 @@ impl RecordStore {
     /// complete it.
     pub(super) fn begin_removal(&self, id: &str) -> Result<(), ContainerError> {
         let path = self.run.join(format!("{id}.json"));
-        match fs::rename(&path, self.run.join(format!("{id}.removing"))) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("rename", &path)(error)),
-            _ => Ok(()),
-        }
+        if_exists(fs::rename(&path, self.run.join(format!("{id}.removing"))))
+            .map(drop)
+            .map_err(file_error("rename", &path))
     }
 
     /// Removes the record of a transient container. Must be called after all other parts of the
     /// container were removed.
     pub(super) fn end_removal(&self, id: &str) -> Result<(), ContainerError> {
         let path = self.run.join(format!("{id}.removing"));
-        match fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("remove", &path)(error)),
-            _ => Ok(()),
-        }
+        if_exists(fs::remove_file(&path)).map(drop).map_err(file_error("remove", &path))
     }
 
     /// Syncs the removal of home directories to disk. Otherwise, the directories could exist again

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use skep_common::task::blocking;
+
 use super::containers::RemoveRequest;
 use super::engine::Engine;
 use super::instance::{Awaited, Container, RunStage};
@@ -96,7 +98,7 @@ impl Engine {
         } else {
             self.machine.discard(self.records.durable_home(id)).await?;
             let records = self.records.clone();
-            super::blocking(move || records.sync_removals()).await?;
+            blocking(move || records.sync_removals()).await?;
         }
         self.release_networks(id, None).await;
         self.machine.release_image(id);

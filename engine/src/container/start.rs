@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use skep_common::task::blocking;
 use skep_runtime::{ContainerInfo, RuntimeError};
 
 use super::engine::Engine;
@@ -145,7 +146,7 @@ impl Engine {
             // After a failed start, the run may still have a process that uses the files.
             let _ = self.machine.kill(&container.id).await;
             let (records, id) = (self.records.clone(), container.id.to_string());
-            let home = super::blocking(move || records.keep_files(&id, &home)).await?;
+            let home = blocking(move || records.keep_files(&id, &home)).await?;
             container.current().home = home;
         }
         self.remove_run(container).await

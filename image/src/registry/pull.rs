@@ -166,10 +166,5 @@ impl LayerFetch<'_> {
 pub(super) async fn blocking<T: Send + 'static>(
     call: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
 ) -> Result<T, RegistryError> {
-    match tokio::task::spawn_blocking(call).await {
-        Ok(result) => Ok(result?),
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The tokio runtime is shutting down. Wait until it drops this future.
-        Err(_) => std::future::pending().await,
-    }
+    Ok(skep_common::task::blocking(call).await?)
 }

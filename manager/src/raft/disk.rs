@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use ring::rand::{SecureRandom, SystemRandom};
+use skep_common::disk::if_exists;
 use skep_proto::seal::NodeKey;
 
 use super::error::RaftError;
@@ -131,10 +132,7 @@ impl RaftDir {
 
     /// Deletes a file. A missing file is not an error.
     fn delete(&self, path: &Path) -> Result<(), RaftError> {
-        self.call("delete", path, || match fs::remove_file(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            result => result,
-        })
+        self.call("delete", path, || if_exists(fs::remove_file(path)).map(drop))
     }
 
     /// Like [`sync_dir`], but runs through [`Self::call`].

@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use skep_common::task::blocking;
 use skep_image::{Image, ImageStore};
 use skep_network::mesh::Mesh;
 use skep_network::{Network, NetworkConfig, NetworkSettings};
@@ -111,7 +112,7 @@ pub(crate) async fn reconcile_network(runtime: Weak<Runtime>) {
 /// Repairs the node's network, and returns true if the repair failed. `failing` says whether the
 /// previous repair failed. If so, a new failure is not logged again.
 async fn reconcile_once(runtime: Arc<Runtime>, failing: bool) -> bool {
-    match Runtime::blocking(move || endpoints::reconcile(&runtime)).await {
+    match blocking(move || endpoints::reconcile(&runtime)).await {
         Ok(()) => {
             if failing {
                 tracing::info!("the node's network works again");

@@ -8,6 +8,8 @@ use std::{fs, io};
 
 use rustix::process::{Signal, pidfd_send_signal};
 use skep_common::disk::TempPath;
+use skep_common::disk::if_exists;
+use skep_common::task::blocking;
 use tokio::sync::watch::error::RecvError;
 
 use super::create::file_error;
@@ -80,7 +82,7 @@ pub(crate) async fn kill_and_wait(container: &Arc<Container>) -> Result<Containe
     let unkillable = || RuntimeError::Unkillable { id: container.id.clone(), seconds: KILL_SECONDS };
     if container.status() != ContainerStatus::Exited {
         let target = Arc::clone(container);
-        Runtime::blocking(move || kill(&target)).await;
+        blocking(move || kill(&target)).await;
     }
     let exit = tokio::time::timeout(Duration::from_secs(KILL_SECONDS), wait_for_exit(container)).await;
     exit.map_err(|_| unkillable())?.map_err(|_| unkillable())
@@ -96,7 +98,7 @@ pub(crate) async fn stop(
 ) -> Result<ContainerExit, RuntimeError> {
     if container.status() == ContainerStatus::Running {
         let (runtime, asked) = (Arc::clone(runtime), Arc::clone(container));
-        let sent = Runtime::blocking(move || {
+        let sent = blocking(move || {
             runtime.backend.unpublish(&asked.id, &asked.record.spec.ports)?;
             signal(&asked, asked.record.stop_signal)?;
             limits::continue_if_paused(&asked);
@@ -161,8 +163,5 @@ pub(crate) fn trash_dir(data_dir: &Path) -> PathBuf {
 }
 
 pub(crate) fn remove_dir(path: &Path) -> Result<(), RuntimeError> {
-    match fs::remove_dir_all(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(file_error("remove", path)(e)),
-        _ => Ok(()),
-    }
+    if_exists(fs::remove_dir_all(path)).map(drop).map_err(file_error("remove", path))
 }

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use skep_common::task::blocking;
 use skep_network::dns::NameServer;
 use skep_network::{
     DEFAULT_NETWORK, Endpoint, EndpointSpec, GATEWAY_NETWORK, Network, NetworkDriver, needs_gateway, port_address,
@@ -128,7 +129,7 @@ impl Runtime {
         work: impl FnOnce(&EndpointChange<'_>) -> Result<(), RuntimeError> + Send + 'static,
     ) -> Result<ContainerInfo, RuntimeError> {
         let (runtime, container) = (Arc::clone(self), self.registry.get(id)?);
-        Self::blocking(move || {
+        blocking(move || {
             let _lock = container.starting.lock();
             let has_own = matches!(container.record.spec.namespaces.network, NetworkMode::Bridge | NetworkMode::None);
             let Some(network) = runtime.backend.network().filter(|_| has_own) else {

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use parking_lot::Mutex;
+use skep_common::task::blocking;
 
 use super::RuntimeError;
 use super::registry::Container;
@@ -63,7 +64,7 @@ impl Runtime {
     pub async fn hold(self: &Arc<Self>, ids: BTreeSet<ContainerId>, limit: Duration) -> Result<Hold, RuntimeError> {
         let containers: Vec<_> = ids.iter().filter_map(|id| self.registry.get(id).ok()).collect();
         let runtime = Arc::clone(self);
-        Self::blocking(move || Hold::begin(&runtime, &containers, limit.min(LIMIT_MAX))).await
+        blocking(move || Hold::begin(&runtime, &containers, limit.min(LIMIT_MAX))).await
     }
 
     /// Returns whether a hold has suspended the container within the last `time`.

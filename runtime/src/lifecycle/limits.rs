@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use skep_common::task::blocking;
+
 use super::create::file_error;
 use super::registry::{Container, ContainerRecord};
 use super::runtime::Runtime;
@@ -20,7 +22,7 @@ impl Runtime {
     /// If the cgroups of the runtime cannot be created.
     pub async fn unsupported_limits(self: &Arc<Self>, resources: Resources) -> Result<Vec<&'static str>, RuntimeError> {
         let runtime = Arc::clone(self);
-        Self::blocking(move || {
+        blocking(move || {
             runtime.set_up_host()?;
             let parents = cgroup::parents(&runtime.hierarchies, &runtime.config.cgroup_parent);
             Ok(cgroup::unsupported_limits(&parents, &resources))

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use skep_common::task::blocking;
 use tokio::sync::mpsc;
 
 use super::runtime::Runtime;
@@ -27,7 +28,7 @@ impl Runtime {
         streams: StreamSelection,
     ) -> Result<ProgramStreams, RuntimeError> {
         let container = self.registry.get(id)?;
-        Self::blocking(move || streams::attach(&container, streams)).await
+        blocking(move || streams::attach(&container, streams)).await
     }
 
     /// Sets the size of the container's terminal. This also works before the program starts.
@@ -36,7 +37,7 @@ impl Runtime {
     /// If the container does not exist, has ended or has no terminal.
     pub async fn resize(self: &Arc<Self>, id: &ContainerId, size: TerminalSize) -> Result<(), RuntimeError> {
         let container = self.registry.get(id)?;
-        Self::blocking(move || streams::resize(&container, size)).await
+        blocking(move || streams::resize(&container, size)).await
     }
 
     /// Starts an exec program in a running container, as `docker exec` does.
@@ -51,7 +52,7 @@ impl Runtime {
         streams: StreamSelection,
     ) -> Result<RunningExec, RuntimeError> {
         let container = self.registry.get(id)?;
-        Self::blocking(move || streams::exec(&container, &spec, streams)).await
+        blocking(move || streams::exec(&container, &spec, streams)).await
     }
 
     /// Suspends all processes of a running container.
@@ -61,7 +62,7 @@ impl Runtime {
     /// processes.
     pub async fn pause(self: &Arc<Self>, id: &ContainerId) -> Result<(), RuntimeError> {
         let container = self.registry.get(id)?;
-        Self::blocking(move || super::limits::pause(&container)).await
+        blocking(move || super::limits::pause(&container)).await
     }
 
     /// Resumes all processes of a paused container.
@@ -70,7 +71,7 @@ impl Runtime {
     /// If the container is not paused, or if the kernel cannot resume the processes.
     pub async fn unpause(self: &Arc<Self>, id: &ContainerId) -> Result<(), RuntimeError> {
         let container = self.registry.get(id)?;
-        Self::blocking(move || super::limits::unpause(&container)).await
+        blocking(move || super::limits::unpause(&container)).await
     }
 
     /// Replaces the resource limits of a container.
@@ -80,7 +81,7 @@ impl Runtime {
     /// its old limits.
     pub async fn update(self: &Arc<Self>, id: &ContainerId, resources: Resources) -> Result<(), RuntimeError> {
         let (runtime, container) = (Arc::clone(self), self.registry.get(id)?);
-        Self::blocking(move || super::limits::update(&runtime, &container, resources)).await
+        blocking(move || super::limits::update(&runtime, &container, resources)).await
     }
 
     /// Returns the resource usage of a running container.
@@ -89,7 +90,7 @@ impl Runtime {
     /// If the container is not running.
     pub async fn usage(self: &Arc<Self>, id: &ContainerId) -> Result<ResourceUsage, RuntimeError> {
         let container = self.registry.get(id)?;
-        Self::blocking(move || super::usage::usage(&container)).await
+        blocking(move || super::usage::usage(&container)).await
     }
 
     /// Returns the processes of a running container, sorted by process id.
@@ -98,7 +99,7 @@ impl Runtime {
     /// If the container is not running.
     pub async fn processes(self: &Arc<Self>, id: &ContainerId) -> Result<Vec<ProcessInfo>, RuntimeError> {
         let container = self.registry.get(id)?;
-        Self::blocking(move || super::usage::processes(&container)).await
+        blocking(move || super::usage::processes(&container)).await
     }
 }
 

@@ -5,11 +5,11 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_common::task::blocking;
 use tokio::sync::mpsc;
 
 use super::end;
 use super::registry::Container;
-use super::runtime::Runtime;
 use crate::logs::file::LogReader;
 use crate::logs::{LogLine, LogQuery};
 use crate::shim::state::now_ms;
@@ -48,14 +48,14 @@ async fn read(
     mut ended: Pin<&mut (impl Future<Output = ()> + Send)>,
     sender: &mpsc::Sender<LogLine>,
 ) {
-    let mut reader = Runtime::blocking(move || LogReader::open(&dir, query)).await;
+    let mut reader = blocking(move || LogReader::open(&dir, query)).await;
     let mut has_ended = false;
     loop {
         // First check whether the container has ended, and then read. In the opposite order, lines
         // written just before the exit could be missed.
         has_ended = has_ended || is_ready(ended.as_mut()).await;
         let last = has_ended || query.is_over(now_ms());
-        let (back, lines) = Runtime::blocking(move || {
+        let (back, lines) = blocking(move || {
             let lines = reader.next_lines();
             (reader, lines)
         })

@@ -3,6 +3,8 @@
 use std::fs;
 use std::sync::Arc;
 
+use skep_common::task::blocking;
+
 use super::kept_logs::kept_logs_dir;
 use super::runtime::Runtime;
 use super::{RuntimeError, adopt, devices, end, host_setup, json_log_dir};
@@ -22,7 +24,7 @@ impl Runtime {
             result = result.and(self.remove(&container.id).await);
         }
         let runtime = Arc::clone(self);
-        result.and(Self::blocking(move || runtime.purge_machine(false)).await)
+        result.and(blocking(move || runtime.purge_machine(false)).await)
     }
 
     /// If no container exists, removes the parent cgroup, the directories, the bridge and the
@@ -33,7 +35,7 @@ impl Runtime {
     /// Returns the first error, but still removes all other parts.
     pub async fn purge_unused(self: &Arc<Self>) -> Result<(), RuntimeError> {
         let runtime = Arc::clone(self);
-        Self::blocking(move || runtime.purge_machine(true)).await
+        blocking(move || runtime.purge_machine(true)).await
     }
 
     fn purge_machine(&self, keeps_logs: bool) -> Result<(), RuntimeError> {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use skep_common::disk::BackgroundRemover;
+use skep_common::task::blocking;
 use skep_image::{Image, ImageStore};
 use skep_network::mesh::Mesh;
 use skep_network::{Network, NetworkSettings};
@@ -80,7 +81,7 @@ impl Runtime {
     /// # Errors
     /// If the directories or the image store cannot be opened.
     pub async fn open(config: RuntimeConfig) -> Result<Arc<Self>, RuntimeError> {
-        Self::blocking(move || Self::open_with(Backend::full(&config, NetworkSettings::default())?, config, None)).await
+        blocking(move || Self::open_with(Backend::full(&config, NetworkSettings::default())?, config, None)).await
     }
 
     /// Like [`Self::open`], but with the operator's settings for networks and DNS, and `keeper` answers the
@@ -93,7 +94,7 @@ impl Runtime {
         keeper: Keeper,
         settings: NetworkSettings,
     ) -> Result<Arc<Self>, RuntimeError> {
-        Self::blocking(move || Self::open_with(Backend::full(&config, settings)?, config, Some(keeper))).await
+        blocking(move || Self::open_with(Backend::full(&config, settings)?, config, Some(keeper))).await
     }
 
     /// Opens a runtime for tests and measurements. All its containers use `image`, and have no
@@ -102,7 +103,7 @@ impl Runtime {
     /// # Errors
     /// Returns the same errors as [`Self::open`].
     pub async fn open_bare(config: RuntimeConfig, image: Image) -> Result<Arc<Self>, RuntimeError> {
-        Self::blocking(move || Self::open_with(Backend::Bare(Box::new(image)), config, None)).await
+        blocking(move || Self::open_with(Backend::Bare(Box::new(image)), config, None)).await
     }
 
     fn open_with(backend: Backend, config: RuntimeConfig, keeper: Option<Keeper>) -> Result<Arc<Self>, RuntimeError> {
@@ -157,18 +158,6 @@ impl Runtime {
 
     pub(super) fn mounts(&self) -> Vec<PathBuf> {
         self.hierarchies.iter().map(|h| h.mount.clone()).collect()
-    }
-
-    /// Runs blocking work on a separate thread. If the work panics, the caller panics, too.
-    pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-        match tokio::task::spawn_blocking(work).await {
-            Ok(value) => value,
-            Err(e) => match e.try_into_panic() {
-                Ok(panic) => std::panic::resume_unwind(panic),
-                // Tokio is shutting down and has cancelled the work, so no caller needs the result.
-                Err(_) => std::future::pending().await,
-            },
-        }
     }
 
     /// Returns the image store.
@@ -270,7 +259,7 @@ impl Runtime {
             self.registry.reserve(&id)?;
             // The blocking task also registers the container, so the runtime knows the container
             // even if the caller drops this future.
-            Self::blocking(move || runtime.set_up_and_create(&id, spec, image)).await
+            blocking(move || runtime.set_up_and_create(&id, spec, image)).await
         };
         self.creations.run(Box::pin(creation)).await
     }
@@ -282,7 +271,7 @@ impl Runtime {
     /// If a port is already in use, the start fails and the container stays in the state `Created`.
     pub async fn start(self: &Arc<Self>, id: &ContainerId) -> Result<ContainerInfo, RuntimeError> {
         let (runtime, container) = (Arc::clone(self), self.registry.get(id)?);
-        Self::blocking(move || start(&runtime, &container).map(|()| container.info())).await
+        blocking(move || start(&runtime, &container).map(|()| container.info())).await
     }
 
     /// Waits for the exit of the container. Several callers can wait at the same time. Returns
@@ -310,7 +299,7 @@ impl Runtime {
     /// If the container has ended, or if the kernel refuses the signal.
     pub async fn signal(&self, id: &ContainerId, number: i32) -> Result<(), RuntimeError> {
         let container = self.registry.get(id)?;
-        Self::blocking(move || end::signal(&container, number)).await
+        blocking(move || end::signal(&container, number)).await
     }
 
     /// Kills the container if it runs, and then removes it with its processes, mounts, cgroups,
@@ -324,7 +313,7 @@ impl Runtime {
         let _lock = container.removal.lock().await;
         end::kill_and_wait(&container).await?;
         let (runtime, target) = (Arc::clone(self), Arc::clone(&container));
-        Self::blocking(move || {
+        blocking(move || {
             end::erase(&runtime, &target.id, &target.dirs, &target.groups)?;
             runtime.registry.forget(&target.id);
             Ok(())

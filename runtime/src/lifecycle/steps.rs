@@ -4,6 +4,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use skep_common::task::blocking;
+
 use super::registry::ContainerDirs;
 use super::runtime::Runtime;
 use super::{RuntimeError, end};
@@ -24,7 +26,7 @@ impl Runtime {
     /// If the container has ended, or if the kernel refuses the signal.
     pub async fn ask_to_stop(self: &Arc<Self>, id: &ContainerId, signal: i32) -> Result<(), RuntimeError> {
         let (runtime, container) = (Arc::clone(self), self.registry.get(id)?);
-        Self::blocking(move || {
+        blocking(move || {
             runtime.backend.unpublish(&container.id, &container.record.spec.ports)?;
             end::signal(&container, signal)
         })
@@ -47,6 +49,6 @@ impl Runtime {
     /// If the directory cannot be removed. A missing directory is not an error.
     pub async fn discard(self: &Arc<Self>, dir: PathBuf) -> Result<(), RuntimeError> {
         let runtime = Arc::clone(self);
-        Self::blocking(move || end::discard_data(&runtime, &dir)).await
+        blocking(move || end::discard_data(&runtime, &dir)).await
     }
 }

@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 use async_trait::async_trait;
 use bollard_buildkit_proto::fsutil::types::packet::PacketType;
 use bytes::Bytes;
+use skep_common::task::blocking;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tonic::Status;
 
 use super::rpc::{CHUNK_BYTES, Rpc, RpcInput, RpcOutput, io_error};
 use super::{ChangeStamp, ClientFolder, FileChunk, FolderEntry, FolderEntryKind};
-use crate::blocking;
 
 /// Maximum number of entries in a folder. A build with more fails.
 const ENTRIES_MAX: usize = 5_000_000;

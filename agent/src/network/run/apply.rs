@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use parking_lot::Mutex;
+use skep_common::disk::if_exists;
 use skep_edge::{EDGE_WORD, Edge};
 use skep_network::NetworkSpec;
 use skep_network::mesh::PortSample;
@@ -240,12 +241,7 @@ impl NodeNetworks {
         work: impl FnOnce(&SharedNetworks) -> T + Send + 'static,
     ) -> T {
         let shared = Arc::clone(&self.0);
-        match tokio::task::spawn_blocking(move || work(&shared)).await {
-            Ok(result) => result,
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // The daemon is shutting down. Wait forever: the caller's future will be dropped.
-            Err(_) => std::future::pending().await,
-        }
+        skep_common::task::blocking(move || work(&shared)).await
     }
 
     /// Removes all networks and ports from the kernel, and deletes the stored view. Call this when
@@ -377,10 +373,7 @@ impl SharedNetworks {
         self.runtime.mesh().remove_all().map_err(std::io::Error::other)?;
         let removals = std::mem::take(&mut *applied).settings.into_removals();
         removals.into_iter().try_for_each(|setting| self.set(setting)).map_err(std::io::Error::other)?;
-        match std::fs::remove_file(&*path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
+        if_exists(std::fs::remove_file(&*path)).map(drop)
     }
 }
 

@@ -5,7 +5,6 @@ use anyhow::{anyhow, bail};
 use skep_proto::model::Schedule;
 use skep_proto::pb;
 use tokio::time::{Instant, sleep_until};
-use tonic::{Code, Status};
 
 use super::runs::local_time;
 use crate::connect::Daemon;
@@ -15,7 +14,7 @@ use crate::exit::Exit;
 use crate::format::progress::{Overall, Screen, WaitPhase, lines};
 use crate::format::units::go_duration;
 use crate::output::{draw_progress, now, print, print_to_stderr, progress_output};
-use crate::wait::{WaitFlags, WatchError, interrupted, retry_after_delay, watch_once};
+use crate::wait::{WaitFlags, interrupted, is_gone, watch_service};
 use crate::{convergence, service};
 
 /// Returns whether the service is a job.
@@ -91,23 +90,9 @@ struct RunWait<'a> {
 
 impl RunWait<'_> {
     async fn follow(&mut self, daemon: &Daemon) -> anyhow::Result<()> {
-        let (id, mut tries) = (service::id(self.service), 0);
-        loop {
-            let mut take = |progress| {
-                tries = 0;
-                self.update(progress)
-            };
-            // A scheduled job always counts as converged, so the watch must continue after
-            // convergence.
-            let error = match watch_once(daemon, &id, true, &mut take).await {
-                Ok(true) => return Ok(()),
-                Ok(false) => Status::unavailable("the daemon ended the watch of the service"),
-                Err(WatchError::Daemon(status)) if status.code() == Code::NotFound => return Err(self.gone()),
-                Err(WatchError::Daemon(status)) => status,
-                Err(WatchError::Local(error)) => return Err(error),
-            };
-            retry_after_delay(&mut tries, error).await?;
-        }
+        // A scheduled job always counts as converged, so the watch must continue after convergence.
+        let watched = watch_service(daemon, &service::id(self.service), true, &mut |it| self.update(it)).await;
+        watched.map_err(|error| if is_gone(&error) { self.gone() } else { error })
     }
 
     fn run(&self) -> Option<&pb::JobRun> {

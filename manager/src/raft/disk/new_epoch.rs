@@ -14,6 +14,7 @@ use raft::eraftpb::{ConfState, Entry, EntryType, SnapshotMetadata};
 use raft::storage::{GetEntriesContext, Storage};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
+use skep_common::disk::if_exists;
 
 use super::super::error::RaftError;
 use super::super::log::{Log, new_cluster_base};
@@ -202,10 +203,7 @@ fn sibling(path: &Path, word: &str) -> PathBuf {
 }
 
 fn remove(dir: &Path) -> Result<(), RaftError> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(RaftError::file("remove", dir)(error)),
-        _ => Ok(()),
-    }
+    if_exists(fs::remove_dir_all(dir)).map(drop).map_err(RaftError::file("remove", dir))
 }
 
 #[cfg(test)]
