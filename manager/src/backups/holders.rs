@@ -25,18 +25,25 @@ const FAILURES_MAX: u32 = 2;
 /// Maximum number of former holders of a repository. An earlier one keeps its snapshots.
 const FORMER_MAX: usize = 16;
 
-/// Returns the node for the next snapshot of data on `data_node`. The current holder stays while it can.
-pub(crate) fn choose(state: &State, data_node: NodeId, current: &[u8], failures: u32) -> Result<NodeId, String> {
-    let is_willing = |node: &Node| node.spec.labels.get(HOLDER_LABEL).is_none_or(|value| value != "false");
-    let current = NodeId::from_bytes(current).ok();
+fn can_hold(node: &Node, data_node: NodeId, current: &[u8]) -> bool {
     // The holder needs a moment to connect to a new leader.
-    let is_up = |node: &Node| node.has_contact() || (Some(node.id) == current && node.status.state != NodeState::Down);
-    let mut usable: Vec<_> = state.nodes().filter(|it| it.id != data_node && is_up(it) && is_willing(it)).collect();
-    usable.sort_by_key(|it| {
-        (it.spec.availability == Availability::Drain, Some(it.id) != current, it.id.bits() ^ data_node.bits())
-    });
-    let turn = ((failures / FAILURES_MAX) as usize).checked_rem(usable.len());
-    turn.map(|turn| usable[turn].id)
+    let is_up = node.has_contact() || (node.id.to_bytes() == current && node.status.state != NodeState::Down);
+    node.id != data_node && is_up && node.spec.labels.get(HOLDER_LABEL).is_none_or(|value| value != "false")
+}
+
+/// Returns the node for the next snapshot of data on `data_node`. The current holder stays while it can.
+/// The leader asks this for every volume, so that case must not look at the other nodes.
+pub(crate) fn choose(state: &State, data_node: NodeId, current: &[u8], failures: u32) -> Result<NodeId, String> {
+    let (holder, turn) = (NodeId::from_bytes(current).ok(), (failures / FAILURES_MAX) as usize);
+    let rank = |it: &Node| {
+        let key = (it.spec.availability == Availability::Drain, Some(it.id) != holder, it.id.bits() ^ data_node.bits());
+        can_hold(it, data_node, current).then_some((key, it.id))
+    };
+    if let (0, Some(((false, ..), id))) = (turn, holder.and_then(|id| rank(state.node(id)?))) {
+        return Ok(id);
+    }
+    let mut usable: Vec<_> = state.nodes().filter_map(|it| rank(it)).collect();
+    (turn.checked_rem(usable.len()).map(|turn| usable.select_nth_unstable(turn).1.1))
         .ok_or_else(|| "no other node can keep a copy; add a node, or another target".to_owned())
 }
 
@@ -55,7 +62,7 @@ pub(super) fn is_awaited(state: &State, data_node: NodeId, current: &[u8], now: 
     let is_away = |node: &Node| !node.has_contact() && !node.has_left();
     let holder = NodeId::from_bytes(current).ok().and_then(|id| state.node(id));
     holder.is_some_and(|it| is_away(it) && now.since(it.status.since) < ABSENCE_MAX)
-        || (state.nodes().any(|it| is_away(it)) && choose(state, data_node, current, 0).is_err())
+        || (!state.nodes().any(|it| can_hold(it, data_node, current)) && state.nodes().any(|it| is_away(it)))
 }
 
 /// Returns the former holders of a repository after a snapshot on `next`.

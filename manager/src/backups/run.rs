@@ -20,7 +20,7 @@ const ROUND_DELAY: Duration = Duration::from_millis(50);
 const REST_FACTOR: u32 = 50;
 
 /// Maximum number of transactions of one round. The next round plans the others again.
-const TRANSACTIONS_MAX: usize = 1_000;
+pub(super) const TRANSACTIONS_MAX: usize = 1_000;
 
 /// Returns the time between two scheduled checks of a repository. Only tests shorten it.
 #[must_use]

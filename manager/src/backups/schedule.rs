@@ -11,6 +11,7 @@ use skep_proto::pb::{self, BackupJobKind};
 
 use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, update_records};
 use super::jobs::{ended, job_repository, new_job, put};
+use super::run::TRANSACTIONS_MAX;
 use super::{SnapshotError, automatic, holders, host_paths, lost_copies, retention, safety};
 use crate::feature;
 use crate::store::{Change, State};
@@ -66,6 +67,9 @@ pub(super) fn plan(state: &State, now: Moment, check_period: Duration, mut seed:
     let mut transactions: Vec<_> = safety::after_leaving(state, now, &mut seed).into_iter().map(put).collect();
     transactions.extend(lost_copies::plan(state, now, &mut seed));
     for group in all {
+        if transactions.len() >= TRANSACTIONS_MAX {
+            break;
+        }
         let Some(job) = due_job(state, &group, now, check_period, &mut seed) else { continue };
         let job = pb::BackupJob { is_scheduled: true, ..job };
         let count = load.entry(job.node_id()).or_default();
