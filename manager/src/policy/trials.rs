@@ -175,10 +175,12 @@ impl State {
             return ReleaseGate::Open;
         }
         let gate = ReleaseGate::of(self.service_trial(service), findings, ignores_failures(service));
-        // The routes of a stack are asked before its first task stops.
+        // The routes of a stack have answered before its first task stops.
         let awaits_stack = || {
             let trial = stack_of(&service.spec.labels).and_then(|name| self.stack_trial(name));
-            trial.is_some_and(|trial| !findings.contains_key(&trial.release))
+            trial.is_some_and(|it| {
+                matches!(findings.get(&it.release), None | Some(Finding::Waiting(TrialWait::Baseline)))
+            })
         };
         if gate == ReleaseGate::Open && awaits_stack() { ReleaseGate::Held(TrialStage::Before) } else { gate }
     }

@@ -6,7 +6,7 @@ use skep_proto::verdict::Verdict;
 use skep_proto::verdict::stack::verdict;
 
 use super::*;
-use crate::policy::{Finding, Findings, Trial, TrialStage};
+use crate::policy::{Finding, Findings, Trial, TrialStage, TrialWait};
 use crate::routes::table::items;
 use crate::stack::advance::advance_through;
 use crate::stack::progress::stack_progress;
@@ -97,6 +97,20 @@ impl World {
     fn verdict_of(&self, revision: u64) -> Verdict {
         verdict(&stack_progress(&self.state, &LeaderState::default(), "shop"), revision)
     }
+}
+
+#[test]
+fn backend_stops_only_after_the_route_of_its_proxy_has_answered() {
+    let stack = |image| request(vec![site("1", "a:80"), service("api", image)]);
+    let mut world = world();
+    world.deploy(&stack("1"));
+    let live = |world: &World| Vec::from_iter(world.state.tasks().filter(|it| it.is_live()).map(|it| it.id));
+    let before = live(&world);
+    world.begin_deploy(&stack("2"));
+    world.run_judged(20, |_| Some(Finding::Waiting(TrialWait::Baseline)));
+    assert_eq!(live(&world), before);
+    world.run_judged(20, passes);
+    assert_ne!(live(&world), before);
 }
 
 #[test]
