@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use super::Outcome;
+use super::backups::TARGET;
 use crate::operator::knowledge::{Operator, Storage};
 use crate::operator::reports;
 use crate::operator::site::Client::Skep;
@@ -16,8 +17,9 @@ impl Operator {
         self.snapshot_of(index);
         let source = self.databases[index].source.clone();
         let id = self.databases[index].snapshot.clone()?.0;
-        let listing =
-            self.site.ask(&format!("volume snapshot ls --filter id={id} --format {{{{.Repository}}}} {source}"));
+        let listing = self.site.ask(&format!(
+            "volume snapshot ls --target {TARGET} --filter id={id} --format {{{{.Repository}}}} {source}"
+        ));
         let repository = self.site.share().join(listing.trim());
         let problem = format!("check/{}/", repository.file_name()?.to_str()?);
         let has_problem = |operator: &Self| reports::problems(&operator.site).keys().any(|it| it.starts_with(&problem));
@@ -38,7 +40,9 @@ impl Operator {
         self.snapshot_of(index);
         let healed = self.databases[index].snapshot.clone()?.0;
         self.harmless(Skep, &format!("volume snapshot {export} {source} {healed}"));
-        let all = self.site.ask(&format!("volume snapshot ls --format {{{{.ID}}}}|{{{{.Repository}}}} {source}"));
+        let all = self
+            .site
+            .ask(&format!("volume snapshot ls --target {TARGET} --format {{{{.ID}}}}|{{{{.Repository}}}} {source}"));
         let own = all.lines().filter_map(|line| line.strip_suffix(listing.trim())?.strip_suffix('|'));
         let older: Vec<&str> = own.filter(|it| *it != healed).collect();
         if !older.is_empty() {
