@@ -178,12 +178,8 @@ impl PrettyFlags {
 ///
 /// # Errors
 /// If the daemon ends the stream with an error.
-pub async fn collect<T>(mut stream: Streaming<T>) -> Result<Vec<T>, Status> {
-    let mut all = Vec::new();
-    while let Some(entry) = stream.message().await? {
-        all.push(entry);
-    }
-    Ok(all)
+pub async fn collect<T>(stream: Streaming<T>) -> Result<Vec<T>, Status> {
+    futures_util::TryStreamExt::try_collect(stream).await
 }
 
 #[cfg(test)]

@@ -241,11 +241,7 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), IdentityError> {
 
 fn read(path: &Path) -> Result<Option<String>, IdentityError> {
     let text = read_bounded(path).and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other));
-    match text {
-        Ok(text) => Ok(Some(text)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(file_error("read", path)(source)),
-    }
+    if_exists(text).map_err(file_error("read", path))
 }
 
 #[cfg(test)]

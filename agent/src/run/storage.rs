@@ -119,10 +119,5 @@ pub(super) async fn ended<T>(handle: &mut Option<JoinHandle<T>>) -> T {
     let Some(running) = handle else { return std::future::pending().await };
     let result = running.await;
     *handle = None;
-    match result {
-        Ok(result) => result,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The tokio runtime is shutting down and will end this loop, too.
-        Err(_) => std::future::pending().await,
-    }
+    skep_common::task::value_of(result).await
 }

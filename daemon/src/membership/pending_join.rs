@@ -13,7 +13,7 @@
 //! files.
 
 use std::fs::{self, OpenOptions};
-use std::io::{ErrorKind, Write};
+use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -131,11 +131,7 @@ fn create_private(path: &Path) -> std::io::Result<fs::File> {
 }
 
 fn read(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
-    match fs::read(path) {
-        Ok(bytes) => Ok(Some(bytes)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
-    }
+    if_exists(fs::read(path)).with_context(|| format!("read {}", path.display()))
 }
 
 /// Overwrites the file with zeros, if it exists. This erases the token in case the run directory is

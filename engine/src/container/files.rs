@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Read, Write};
 use std::thread;
 
-use skep_common::task::blocking;
+use skep_common::task::{blocking, value_of};
 use skep_image::{Image, ImageConfig, ImageStore, LayerFiles, NewLayer};
 use skep_runtime::files::{ChangeKind, ContainerFiles, FilesError, PathStat, WriteOptions};
-use tokio::task::JoinError;
 
 use super::access::FilesAccess;
 use super::transfer::{ClientStream, Interruption};
@@ -119,13 +118,7 @@ impl Containers {
         let (containers, container) = (self.clone(), self.get(reference)?);
         // A separate task does the work, so that the container is unpaused even if the client
         // disconnects.
-        let committed = tokio::spawn(async move { containers.pause_and_commit(container, request).await });
-        match committed.await.map_err(JoinError::try_into_panic) {
-            Ok(image) => image,
-            Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            // Tokio is shutting down, so no caller needs the result.
-            Err(Err(_)) => std::future::pending().await,
-        }
+        value_of(tokio::spawn(async move { containers.pause_and_commit(container, request).await }).await).await
     }
 
     async fn pause_and_commit(

@@ -79,15 +79,7 @@ impl MountPoints {
 /// Normalizes a path: removes `.`, `..` and repeated slashes, and makes the path relative to the
 /// root.
 fn relative(path: &str) -> Vec<u8> {
-    let mut parts: Vec<&str> = Vec::new();
-    for part in path.split('/') {
-        match part {
-            "" | "." => {}
-            ".." => drop(parts.pop()),
-            part => parts.push(part),
-        }
-    }
-    parts.join("/").into_bytes()
+    skep_common::path::clean_path(path).into_bytes().split_off(1)
 }
 
 #[cfg(test)]

@@ -150,12 +150,8 @@ pub(super) fn requested_version(call: &Call, kind: &str) -> Result<u64, HttpErro
 ///
 /// # Errors
 /// If the managers end the stream with an error.
-pub(super) async fn collect<T>(mut entries: Streaming<T>) -> Result<Vec<T>, HttpError> {
-    let mut all = Vec::new();
-    while let Some(entry) = entries.message().await? {
-        all.push(entry);
-    }
-    Ok(all)
+pub(super) async fn collect<T>(entries: Streaming<T>) -> Result<Vec<T>, HttpError> {
+    Ok(futures_util::TryStreamExt::try_collect(entries).await?)
 }
 
 /// Returns a response whose body is one JSON object.
