@@ -222,10 +222,7 @@ fn take<const N: usize, A: From<[u8; N]>>(
     let network = || network.name.clone();
     let address = match wanted {
         Some(address) if pool.take(address) => Some(address),
-        Some(address) => {
-            let reason = format!("the address {address} is already in use; use another one");
-            return Err(NetworkError::Conflict { network: network(), reason });
-        }
+        Some(address) => return Err(NetworkError::AddressInUse { network: network(), address }),
         None => pool.lease(),
     };
     let bytes = address.and_then(|address| super::bridge::octets(address).try_into().ok());

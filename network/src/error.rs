@@ -27,7 +27,15 @@ pub enum NetworkError {
         /// What is wrong, and what the user can do.
         reason: String,
     },
-    /// An endpoint conflicts with another endpoint, for example because both have the same address.
+    /// Another endpoint has the requested address.
+    #[error("connect to network {network}: the address {address} is already in use; use another one")]
+    AddressInUse {
+        /// Name of the network.
+        network: String,
+        /// The address.
+        address: IpAddr,
+    },
+    /// An endpoint conflicts with another endpoint in another way.
     #[error("connect to network {network}: {reason}")]
     Conflict {
         /// Name of the network.

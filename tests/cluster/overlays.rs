@@ -189,3 +189,23 @@ fn changing_the_node_mtu_updates_the_task_mtu() {
         });
     }
 }
+
+#[test]
+fn task_that_was_stopped_before_its_start_frees_its_address() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(1, 0);
+    let manager = &swarm.machines[0];
+    manager.import_busybox("box");
+    manager.skep(&["network", "create", "--driver", "overlay", "back"]).ok();
+    create(manager, "--name app --network back --restart-delay 1h", "exec sleep 1000");
+    manager.skep(&["kill", manager.skep(&["ps", "-q"]).ok().trim()]).ok();
+    let states = || manager.column(&["service", "ps", "app"], "{{.CurrentState}}").concat();
+    wait_for("the next task to wait for its start", SOON, || states().contains("Ready").then_some(()));
+    for _ in 0..3 {
+        manager.skep(&["service", "update", "--force", "app"]).ok();
+    }
+    assert!(!states().contains("Rejected"), "{}", states());
+    assert_eq!(manager.skep(&["ps", "-aq", "--filter", "status=created"]).ok(), "");
+}

@@ -21,6 +21,7 @@ use skep_engine::container::{ContainerConfig, ContainerError, Containers, NewCon
 use skep_history::NodeHistory;
 use skep_image::parse_reference;
 use skep_image::registry::Registries;
+use skep_network::NetworkError;
 use skep_proto::model::confine;
 use skep_proto::model::spec::STOP_GRACE_DEFAULT;
 use skep_proto::model::{ContainerSpec, MountKind, NodeDescription, TaskId};
@@ -38,7 +39,6 @@ use super::image_copy::ImageReceiver;
 use super::inventory::{Inventory, WriterPhase};
 use super::kill_order;
 use super::supervisor::{Supervisor, TaskSettings};
-use super::units::is_unstarted_with_units;
 use super::volume_moves::VolumeMover;
 use crate::network::NodeNetworks;
 use crate::network::run::ConnectTaskError;
@@ -169,7 +169,9 @@ impl RuntimeExecutor {
         let request = NewContainer { name, id: Some(order.task.container_id()), config, is_transient: true };
         self.containers.create(request).await.map_err(|error| container_failed("create the container", error))?;
         drop(choice);
-        self.create_steps(order.task, steps).await?;
+        if let Err(error) = self.create_steps(order.task, steps).await {
+            return self.remove_unstarted(order.task).await.and(Err(error));
+        }
         self.follow_logs(order, Vec::new());
         Ok(())
     }
@@ -193,6 +195,14 @@ impl RuntimeExecutor {
             Ok(()) | Err(ContainerError::NotFound { .. }) => Ok(()),
             Err(error) => Err(container_failed("remove the container", error)),
         }
+    }
+
+    /// Removes a container that was never started. It holds its addresses and generic resources, which the managers
+    /// give to other tasks, and it has no logs to keep.
+    async fn remove_unstarted(&self, task: TaskId) -> Result<(), ExecError> {
+        let id = container_id(&self.runtime, task);
+        let is_unstarted = self.runtime.inspect(&id).is_ok_and(|info| info.status == ContainerStatus::Created);
+        if is_unstarted { self.remove_container(&id).await } else { Ok(()) }
     }
 
     /// Returns the grace period in the spec of a task.
@@ -424,20 +434,14 @@ impl Executor for RuntimeExecutor {
         Box::pin(self.fail(task, reason)).await
     }
 
-    /// Stops a task and returns its exit code, or `None` if the container was never started. Such a
-    /// container has an idle process that waits for the start command. The idle process exits only
-    /// when the container is removed.
+    /// Stops a task and returns its exit code, or `None` if the container was never started.
     async fn stop(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
         let own_grace = self.own_grace(task).min(grace);
         self.stop_steps(task, own_grace).await?;
         self.unstarted.forget(task);
         let hook_time = self.networks.drain(task, own_grace).await;
         let exit = self.stop_program(task, hook_time, grace).await?;
-        // A container that was never started holds its generic resources until it is removed.
-        // Remove it now, because it has no logs to keep.
-        if self.runtime.inspect(&container_id(&self.runtime, task)).is_ok_and(|info| is_unstarted_with_units(&info)) {
-            self.remove_container(&container_id(&self.runtime, task)).await?;
-        }
+        self.remove_unstarted(task).await?;
         Ok(exit)
     }
 
@@ -553,8 +557,8 @@ fn failed(action: &'static str, error: RuntimeError) -> ExecError {
     ExecError { action, kind: fault_kind(&error), source: Box::new(error) }
 }
 
-/// Classifies a runtime error as a task fault, a node fault or a temporary fault. Only a failed
-/// fork counts as temporary, because the runtime itself retries most other temporary errors. All
+/// Classifies a runtime error as a task fault, a node fault or a temporary fault. A failed fork is
+/// temporary, and so is an address of a task that has ended and is not yet cleaned up. All
 /// other errors caused by the machine are node faults: the task may succeed on another node.
 fn fault_kind(error: &RuntimeError) -> FaultKind {
     match error {
@@ -562,7 +566,7 @@ fn fault_kind(error: &RuntimeError) -> FaultKind {
         | RuntimeError::UnknownSignal { .. }
         | RuntimeError::Capability { .. }
         | RuntimeError::Execute { .. } => FaultKind::Task,
-        RuntimeError::Spawn { .. } => FaultKind::Temporary,
+        RuntimeError::Spawn { .. } | RuntimeError::Network(NetworkError::AddressInUse { .. }) => FaultKind::Temporary,
         _ => FaultKind::Node,
     }
 }

@@ -166,11 +166,6 @@ impl NodeUnits {
     }
 }
 
-/// Returns whether a container has named units and was never started.
-pub(super) fn is_unstarted_with_units(info: &ContainerInfo) -> bool {
-    info.status == ContainerStatus::Created && info.spec.labels.contains_key(UNITS_LABEL)
-}
-
 /// Returns the units of all containers that are running or can still start.
 fn used_units(containers: impl Iterator<Item = ContainerInfo>) -> BTreeSet<String> {
     let living = containers.filter(|info| info.status != ContainerStatus::Exited);
