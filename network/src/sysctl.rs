@@ -12,12 +12,12 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, 
 /// Uses a temporary mount if possible. The machine's `/proc` caches the directories of all
 /// namespaces under the same names, so each container would make all lookups there slower.
 pub(crate) fn open_proc() -> io::Result<OwnedFd> {
-    mount_proc().or_else(|_| File::open("/proc").map(OwnedFd::from))
+    mount("proc").or_else(|_| File::open("/proc").map(OwnedFd::from))
 }
 
-/// Returns a new mount of `proc`, which has no mount point.
-fn mount_proc() -> io::Result<OwnedFd> {
-    let context = fsopen("proc", FsOpenFlags::FSOPEN_CLOEXEC)?;
+/// Returns a new mount of `proc` or `sysfs` for the thread's namespaces. It has no mount point.
+pub(crate) fn mount(filesystem: &str) -> io::Result<OwnedFd> {
+    let context = fsopen(filesystem, FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(&context)?;
     Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?)
 }

@@ -14,14 +14,15 @@ struct InterfaceRequest {
     rest: [u8; 22],
 }
 
-/// Flags for a TUN device that exchanges plain IP packets, without an additional header.
-const IFF_TUN_AND_NO_PI: u16 = 0x1 | 0x1000;
+/// Flags for a TUN device that exchanges plain IP packets, without an additional header. It receives
+/// them like a network card, so the kernel can join them: `IFF_TUN`, `IFF_NO_PI` and `IFF_NAPI`.
+const TUN_FLAGS: u16 = 0x1 | 0x1000 | 0x10;
 
 /// Opens the TUN device `name` in the thread's network namespace. Creates the device if it is
 /// missing. The device stays when the descriptor is closed, and then drops all packets.
 pub(super) fn open_tun(name: &str) -> io::Result<OwnedFd> {
     let fd = rustix::fs::open("/dev/net/tun", OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK, Mode::empty())?;
-    let mut request = InterfaceRequest { name: [0; 16], flags: IFF_TUN_AND_NO_PI, rest: [0; 22] };
+    let mut request = InterfaceRequest { name: [0; 16], flags: TUN_FLAGS, rest: [0; 22] };
     request.name.iter_mut().take(15).zip(name.bytes()).for_each(|(place, byte)| *place = byte);
     // SAFETY: The request has the size of `struct ifreq`, and the kernel uses it only during the call.
     if unsafe { libc::ioctl(fd.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } < 0 {

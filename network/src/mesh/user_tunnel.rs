@@ -23,6 +23,7 @@ use skep_common::delay::DoublingDelay;
 use super::datagrams::{self, DatagramBatch};
 use super::model::{TunnelPeer, tunnel_address, tunnel_peer};
 use super::sys;
+use crate::sysctl;
 
 /// Interval between checks of the protocol timers.
 const TICK: Duration = Duration::from_millis(250);
@@ -45,6 +46,10 @@ const BURST: usize = 64;
 
 /// Size of each buffer of the UDP socket. A full buffer drops packets.
 const SOCKET_BYTES: usize = 4 << 20;
+
+/// For so many nanoseconds, a full TCP segment waits in the device for the next one. The kernel then routes and
+/// filters them as one packet. The last segment of a message, and all other packets, do not wait.
+const JOIN_NANOS: &str = "100000";
 
 /// A running tunnel. The tunnel stops when this value is dropped.
 pub(super) struct UserTunnel {
@@ -116,6 +121,9 @@ impl UserTunnel {
         let peers = Mutex::new(PeerTable { key: key.clone(), by_number, by_address, sessions });
         let shared =
             Arc::new(TunnelInner { tun: sys::open_tun(name)?, udp, peers, is_stopped: AtomicBool::new(false) });
+        // Without this setting, the tunnel is only slower.
+        let setting = format!("class/net/{name}/gro_flush_timeout");
+        let _ = sysctl::mount("sysfs").and_then(|root| sysctl::write_below(&root, &setting, JOIN_NANOS));
         let own = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("skep:tunnel".into()).spawn(move || own.run())?;
         Ok(Self { shared, thread: Some(thread) })
