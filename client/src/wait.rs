@@ -37,6 +37,17 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// an [`Instant`] cannot be infinite.
 const ENDLESS: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
+/// The pauses of a command that asks again and again. They grow, so that short work ends without a needless wait.
+#[derive(Default)]
+pub(crate) struct PollPauses(Duration);
+
+impl PollPauses {
+    pub(crate) async fn next(&mut self) {
+        self.0 = (self.0 + Duration::from_millis(2)).min(Duration::from_millis(200));
+        sleep(self.0).await;
+    }
+}
+
 /// Flags of a command that waits.
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub(crate) struct WaitFlags {

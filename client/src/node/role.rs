@@ -1,11 +1,9 @@
 //! The commands `node promote` and `node demote`. They wait until the node has its new role.
 
-use std::time::Duration;
-
 use clap::Args;
 use skep_proto::pb;
 use skep_proto::reason::Reason;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::inspect::get;
@@ -17,11 +15,7 @@ use crate::info::TWO_MANAGERS;
 use crate::json::meta_id;
 use crate::list::collect;
 use crate::output::{print, print_to_stderr};
-use crate::wait::{WaitFlags, retry_after_delay};
-
-/// Interval for polling the node's role. Polling is good enough, because a role change is rare and
-/// takes only a few hundred milliseconds.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+use crate::wait::{PollPauses, WaitFlags, retry_after_delay};
 
 /// Flags of `node promote` and `node demote`.
 #[derive(Args, Clone, Debug)]
@@ -144,6 +138,7 @@ pub(super) async fn wait_for_role(
     (flags, deadline): (&WaitFlags, Instant),
 ) -> anyhow::Result<()> {
     let mut tries = 0;
+    let mut pauses = PollPauses::default();
     loop {
         match daemon.control().get_node(pb::RefRequest { r#ref: id.to_owned() }).await {
             Ok(entry) if is_settled(entry.get_ref(), role) => return Ok(()),
@@ -161,7 +156,7 @@ pub(super) async fn wait_for_role(
                 name(role)
             )));
         }
-        sleep(POLL_INTERVAL).await;
+        pauses.next().await;
     }
 }
 

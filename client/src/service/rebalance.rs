@@ -14,10 +14,7 @@ use crate::error::timed_out;
 use crate::exit::Exit;
 use crate::format::units::parse_duration;
 use crate::output::{print, print_to_stderr};
-use crate::wait::{WaitFlags, retry_after_delay};
-
-/// Interval at which the command checks whether the tasks have moved.
-const POLL_EVERY: Duration = Duration::from_millis(200);
+use crate::wait::{PollPauses, WaitFlags, retry_after_delay};
 
 /// Flags of `service rebalance`.
 #[derive(Args, Clone, Debug)]
@@ -71,8 +68,9 @@ async fn move_all(daemon: &Daemon, found: &pb::Service) -> anyhow::Result<()> {
         }
         reply.moves.truncate(usize::try_from(reply.begun).unwrap_or(usize::MAX));
         print(&move_lines("moving", name, &reply.moves))?;
+        let mut pauses = PollPauses::default();
         while reply.begun + reply.unfinished > 0 {
-            sleep(POLL_EVERY).await;
+            pauses.next().await;
             reply = ask(daemon, found, true).await?;
         }
         if let Some(failed) = reply.last_move.filter(|last| !last.error.is_empty()) {

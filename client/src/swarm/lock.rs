@@ -7,19 +7,16 @@ use anyhow::bail;
 use clap::Args;
 use skep_proto::model::{KeyId, UnlockKey};
 use skep_proto::pb;
-use tokio::time::sleep;
 
 use crate::connect::Daemon;
 use crate::error::timed_out;
 use crate::output::{print, print_to_stderr};
 use crate::secret;
+use crate::wait::PollPauses;
 
 /// Time limit for all running managers to apply a new autolock setting or unlock key. They usually
 /// need only milliseconds, but a machine can be under heavy load.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Interval at which the command checks whether the managers have applied the change.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Flags of `swarm unlock`.
 #[derive(Args, Clone, Debug)]
@@ -75,6 +72,7 @@ pub(super) async fn unlock_key(daemon: &Daemon, flags: &UnlockKeyFlags) -> anyho
 /// If a running manager does not apply the change in time.
 pub(super) async fn wait_for_managers(daemon: &Daemon, quiet: bool) -> anyhow::Result<()> {
     let begun = Instant::now();
+    let mut pauses = PollPauses::default();
     loop {
         let waits = daemon.control().get_cluster(pb::Empty {}).await?.into_inner().pending_locks;
         let (down, up): (Vec<_>, Vec<_>) = waits.iter().partition(|wait| wait.down);
@@ -89,7 +87,7 @@ pub(super) async fn wait_for_managers(daemon: &Daemon, quiet: bool) -> anyhow::R
                 APPLY_TIMEOUT.as_secs()
             )));
         }
-        sleep(POLL_INTERVAL).await;
+        pauses.next().await;
     }
 }
 

@@ -1,10 +1,8 @@
 //! Waits for snapshots, checks and restores, and shows their progress.
 
-use std::time::Duration;
-
 use anyhow::anyhow;
 use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
-use tokio::time::{sleep, sleep_until};
+use tokio::time::sleep_until;
 use tonic::{Response, Status};
 
 use super::verdict;
@@ -13,10 +11,7 @@ use crate::error::{all, silent, timed_out};
 use crate::format::progress::{ProgressOutput, Screen, bar};
 use crate::format::units::{decimal_size, go_duration};
 use crate::output::{draw_progress, print, print_to_stderr, progress_output};
-use crate::wait::{WaitFlags, retry_after_delay};
-
-/// How often the command asks for the progress.
-const POLL_EVERY: Duration = Duration::from_millis(200);
+use crate::wait::{PollPauses, WaitFlags, retry_after_delay};
 
 /// Waits for the jobs that a call starts, and then for their services.
 pub(super) async fn wait(
@@ -95,8 +90,9 @@ async fn poll(
 ) -> anyhow::Result<()> {
     let mut screen = Screen::new(progress_output());
     let mut tries = 0;
+    let mut pauses = PollPauses::default();
     while !jobs.iter().all(is_over) {
-        sleep(POLL_EVERY).await;
+        pauses.next().await;
         for job in jobs.iter_mut().filter(|job| !is_over(job)) {
             match daemon.backups().get_backup_job(pb::GetBackupJobRequest { id: job.id.clone() }).await {
                 Ok(reply) => {

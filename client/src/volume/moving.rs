@@ -1,11 +1,9 @@
 //! `skep volume move`, and the moves of `skep node update --move-volumes`.
 
-use std::time::Duration;
-
 use anyhow::anyhow;
 use clap::Args;
 use skep_proto::pb::{self, VolumeMovePhase as Phase};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use super::verdict;
 use crate::connect::Daemon;
@@ -14,10 +12,7 @@ use crate::exit::Exit;
 use crate::format::progress::{Screen, bar};
 use crate::format::units::{decimal_size, go_duration};
 use crate::output::{draw_progress, print, print_to_stderr, progress_output};
-use crate::wait::{WaitFlags, retry_after_delay};
-
-/// How often the command asks for the progress.
-const POLL_EVERY: Duration = Duration::from_millis(200);
+use crate::wait::{PollPauses, WaitFlags, retry_after_delay};
 
 /// Flags of `volume move`.
 #[derive(Args, Clone, Debug)]
@@ -113,6 +108,7 @@ async fn follow(
     is_over: fn(&pb::VolumeMoveEntry) -> bool,
 ) -> anyhow::Result<()> {
     let (mut screen, mut tries) = (Screen::new(progress_output()), 0);
+    let mut pauses = PollPauses::default();
     loop {
         if !is_quiet {
             draw_progress(&mut screen, &moves.iter().flat_map(lines).collect::<Vec<_>>())?;
@@ -120,7 +116,7 @@ async fn follow(
         if moves.iter().all(is_over) {
             return Ok(());
         }
-        sleep(POLL_EVERY).await;
+        pauses.next().await;
         let known = match daemon.volumes().list_volume_moves(pb::ListVolumeMovesRequest {}).await {
             Ok(reply) => reply.into_inner().moves,
             Err(status) => {

@@ -7,7 +7,7 @@ use skep_proto::model::Moment;
 use skep_proto::model::follow::follow_command;
 use skep_proto::pb::followers_client::FollowersClient;
 use skep_proto::pb::{self, FollowState};
-use tokio::time::{sleep, sleep_until};
+use tokio::time::sleep_until;
 
 use super::lists::list;
 use crate::connect::Daemon;
@@ -15,9 +15,7 @@ use crate::error::{self, CommandError, timed_out};
 use crate::exit::Exit;
 use crate::format::progress::Screen;
 use crate::output::{draw_progress, now, print, print_to_stderr, progress_output};
-use crate::wait::{WaitFlags, retry_after_delay};
-
-const POLL_PERIOD: Duration = Duration::from_millis(200);
+use crate::wait::{PollPauses, WaitFlags, retry_after_delay};
 
 /// A command begins each line of its error with this text.
 const ERROR_PREFIX: &str = "skep: ";
@@ -97,6 +95,7 @@ impl FollowWait<'_> {
         let (mut screen, mut tries, mut last_lines) = (Screen::new(progress_output()), 0, Vec::new());
         let is_pattern = self.name.contains('*');
         let mut has_looked = false;
+        let mut pauses = PollPauses::default();
         loop {
             let found = match list(self.daemon).await {
                 Ok(all) => all.into_iter().find(|follower| follower.name == self.asked.follower),
@@ -141,7 +140,7 @@ impl FollowWait<'_> {
                 return Ok(follower);
             }
             tries = 0;
-            sleep(POLL_PERIOD).await;
+            pauses.next().await;
         }
     }
 
