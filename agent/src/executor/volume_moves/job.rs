@@ -40,7 +40,7 @@ const CONNECT_MAX: Duration = Duration::from_secs(5);
 const CONNECTS_MAX: u32 = 3;
 
 /// How often the target looks for a new connection, and for its cancellation.
-const ACCEPT_EVERY: Duration = Duration::from_millis(20);
+const ACCEPT_EVERY: Duration = Duration::from_millis(5);
 
 /// Maximum size of an offer. A larger one fails the move.
 const OFFER_BYTES_MAX: u32 = 16 << 20;

@@ -10,12 +10,12 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use rustix::fs::{
-    Advice, AtFlags, FileType, Gid, Mode, OFlags, Timestamps, Uid, XattrFlags, chmodat, chownat, fadvise, linkat,
-    lsetxattr, mkdirat, mknodat, openat, symlinkat, utimensat,
+    Advice, AtFlags, FileType, Gid, Mode, OFlags, Stat, Timestamps, Uid, XattrFlags, chmodat, chownat, fadvise, fstat,
+    linkat, lsetxattr, mkdirat, mknodat, openat, symlinkat, utimensat,
 };
 use rustix::io::Errno;
 
-use super::send::add_part;
+use super::send::{add_part, wide};
 use super::verify::{LIST, ReceivedTree, SAME_AS_LINK};
 use super::wire::{
     FileHeader, PART_BYTES_MAX, invalid, read_bytes, read_length, read_number, write_bytes, write_number,
@@ -95,16 +95,23 @@ impl TreeWriter<'_> {
                 linked => return Ok(linked?),
             }
         }
-        self.create(dir, name, header, depth)?;
-        set_attributes(dir, name, header)?;
+        let made = self.create(dir, name, header, depth)?;
+        set_attributes(dir, name, header, made.as_ref())?;
         Ok(link.map_or(Ok(()), |link| linkat(dir, name, &self.links, link, AtFlags::empty()))?)
     }
 
-    /// Creates a file with its content. Each call fails if the name exists.
-    fn create(&mut self, dir: BorrowedFd<'_>, name: &CStr, header: &FileHeader, depth: usize) -> io::Result<()> {
-        let (flags, private) = (OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR);
+    /// Creates a file with its content, and returns the state of a regular file. Each call fails if the name exists.
+    fn create(
+        &mut self,
+        dir: BorrowedFd<'_>,
+        name: &CStr,
+        header: &FileHeader,
+        depth: usize,
+    ) -> io::Result<Option<Stat>> {
+        // The directory is private until it is complete, so its files can have their permissions from the start.
+        let (flags, mode) = (OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::from_raw_mode(header.mode & 0o777));
         match header.kind() {
-            FileType::Directory if depth >= DEPTH_MAX => Err(invalid("more than 512 nested directories")),
+            FileType::Directory if depth >= DEPTH_MAX => return Err(invalid("more than 512 nested directories")),
             FileType::Directory => {
                 mkdirat(dir, name, Mode::RWXU)?;
                 let new = openat(dir, name, flags | OFlags::PATH | OFlags::DIRECTORY, Mode::empty())?;
@@ -114,18 +121,21 @@ impl TreeWriter<'_> {
                     self.entry(new.as_fd(), &name, &header, depth + 1)?;
                     self.path.truncate(length);
                 }
-                Ok(())
             }
             FileType::RegularFile => {
-                let file =
-                    File::from(openat(dir, name, flags | OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, private)?);
+                let file = File::from(openat(dir, name, flags | OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, mode)?);
                 self.content(Some(&file))?;
-                if file.metadata()?.len() == header.size { Ok(()) } else { file.set_len(header.size) }
+                let made = fstat(&file)?;
+                if wide(made.st_size) != header.size {
+                    file.set_len(header.size)?;
+                }
+                return Ok(Some(made));
             }
-            FileType::Symlink => Ok(symlinkat(&header.target[..], dir, name)?),
-            FileType::Unknown => Err(invalid("an unknown type of file")),
-            kind => Ok(mknodat(dir, name, kind, private, header.size)?),
+            FileType::Symlink => symlinkat(&header.target[..], dir, name)?,
+            FileType::Unknown => return Err(invalid("an unknown type of file")),
+            kind => mknodat(dir, name, kind, mode, header.size)?,
         }
+        Ok(None)
     }
 
     /// Writes the parts of a file, or skips them if `file` is `None`.
@@ -152,11 +162,14 @@ impl TreeWriter<'_> {
     }
 }
 
-/// Sets the attributes of a new file. The owner comes first, because `chown` clears the setuid bit
+/// Sets the attributes that a new file lacks. The owner comes first, because `chown` clears the setuid bit
 /// and the capabilities.
-fn set_attributes(dir: BorrowedFd<'_>, name: &CStr, header: &FileHeader) -> io::Result<()> {
-    chownat(dir, name, Some(Uid::from_raw(header.uid)), Some(Gid::from_raw(header.gid)), AtFlags::SYMLINK_NOFOLLOW)?;
-    if header.kind() != FileType::Symlink {
+fn set_attributes(dir: BorrowedFd<'_>, name: &CStr, header: &FileHeader, made: Option<&Stat>) -> io::Result<()> {
+    if made.is_none_or(|made| (made.st_uid, made.st_gid) != (header.uid, header.gid)) {
+        let (user, group) = (Uid::from_raw(header.uid), Gid::from_raw(header.gid));
+        chownat(dir, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?;
+    }
+    if header.kind() != FileType::Symlink && made.is_none_or(|made| made.st_mode != header.mode) {
         chmodat(dir, name, Mode::from_raw_mode(header.mode), AtFlags::empty())?;
     }
     for (key, value) in header.data_xattrs() {
