@@ -114,7 +114,9 @@ fn runtime_error(error: &RuntimeError) -> HttpError {
         RuntimeError::Execute { reason, .. } => HttpError::invalid(format!("{CANNOT_EXECUTE}: {reason}")),
         RuntimeError::UnknownSignal { name } => HttpError::invalid(format!("invalid signal: {name}")),
         RuntimeError::Exists { .. } => other(StatusCode::CONFLICT, error),
-        RuntimeError::Network(NetworkError::Conflict { .. } | NetworkError::AddressInUse { .. }) => other(StatusCode::FORBIDDEN, error),
+        RuntimeError::Network(NetworkError::Conflict { .. } | NetworkError::AddressInUse { .. }) => {
+            other(StatusCode::FORBIDDEN, error)
+        }
         RuntimeError::Capability { .. }
         | RuntimeError::NoController { .. }
         | RuntimeError::InvalidLimit { .. }

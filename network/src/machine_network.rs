@@ -1,7 +1,7 @@
 //! Finds the addresses that the machine uses without Skep: its own addresses, its routes, its
 //! routers and its name servers. A network of containers that overlaps them would hide them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net};
@@ -56,8 +56,9 @@ impl MachineNetwork {
         let links = kernel.list(&link::list(), link::parse)?;
         let names: BTreeMap<u32, &String> = links.iter().map(|link| (link.index, &link.name)).collect();
         let is_container = |link: &&Link| veth::owner(link).is_some() && link.group != veth::REMOVAL_GROUP;
+        let used_bridges: BTreeSet<u32> = links.iter().filter(is_container).map(|port| port.master).collect();
         for link in links.iter().filter(|link| link.group == GROUP || link.name == main_bridge) {
-            let has_containers = links.iter().filter(is_container).any(|port| port.master == link.index);
+            let has_containers = used_bridges.contains(&link.index);
             found.own.insert(link.name.clone(), OwnInterface { index: link.index, has_containers, addresses: vec![] });
         }
         for (index, address, prefix_len) in kernel.list(&bridge::list_all_addresses(), parse_address_with_prefix)? {

@@ -30,21 +30,21 @@ pub struct MachineFacts {
     pub architecture: String,
 }
 
-/// Reads the data that describes the machine.
+/// Returns the current description of the machine, without its data and networks.
 ///
 /// # Errors
 /// If `/proc` cannot be read.
 #[expect(clippy::disallowed_methods, reason = "driver: reads /proc and the cgroup's limits")]
-pub(crate) fn read_machine_facts() -> io::Result<MachineFacts> {
+pub fn describe_machine() -> io::Result<NodeDescription> {
     let limit = MEMORY_LIMITS.into_iter().find_map(|path| fs::read_to_string(Path::new(path)).ok());
     let cpus = thread::available_parallelism().map_or(1, |n| u64::try_from(n.get()).unwrap_or(1));
-    Ok(MachineFacts {
+    Ok(describe(&MachineFacts {
         meminfo: fs::read_to_string("/proc/meminfo")?,
         memory_limit: limit.unwrap_or_default(),
         cpus,
         hostname: machine_hostname(),
         architecture: std::env::consts::ARCH.to_owned(),
-    })
+    }))
 }
 
 /// Returns the hostname of the machine.

@@ -10,7 +10,7 @@ use skep_proto::pb;
 use skep_runtime::container::LogTarget;
 use skep_runtime::{ContainerId, ContainerStatus, Runtime};
 
-use super::describe::{describe, read_machine_facts};
+use super::describe::describe_machine;
 use crate::order::TaskOrder;
 use crate::task_container::{service_id, task_id};
 
@@ -57,7 +57,7 @@ pub(super) fn note_load(history: &NodeHistory, runtime: &Runtime, report: &pb::L
         let pb::ServiceLoad { nano_cpus, memory_bytes, .. } = *load;
         Some((id.to_string(), ServiceUse { nano_cpus, memory_bytes, limit_nano_cpus, limit_memory_bytes }))
     };
-    let size = read_machine_facts().ok().map(|facts| describe(&facts).resources);
+    let size = describe_machine().ok().map(|machine| machine.resources);
     let machine = report.machine.zip(size).map(|(load, size)| ServiceUse {
         nano_cpus: size.nano_cpus / 100 * u64::from(load.cpu_percent),
         memory_bytes: load.memory_bytes,

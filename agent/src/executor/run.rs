@@ -34,7 +34,7 @@ use self::image_volumes::UnstartedTasks;
 use self::stop_signals::{SIGKILL, StopSignals};
 use super::cluster_images::ImageExchange;
 use super::container::{container_id, exited, pinned_or_own, recovered, spec, started, task_id};
-use super::describe::{describe, machine_hostname, read_machine_facts};
+use super::describe::{describe_machine, machine_hostname};
 use super::image_copy::ImageReceiver;
 use super::inventory::{Inventory, WriterPhase};
 use super::kill_order;
@@ -312,23 +312,17 @@ impl RuntimeExecutor {
     }
 }
 
-/// Returns the current description of the machine.
-fn machine() -> Result<NodeDescription, ExecError> {
-    let machine_facts = read_machine_facts().map_err(|error| ExecError {
-        action: "read the resources of the machine",
-        kind: FaultKind::Node,
-        source: Box::new(error),
-    })?;
-    Ok(describe(&machine_facts))
-}
-
 #[async_trait]
 impl Executor for RuntimeExecutor {
     async fn describe(&self) -> Result<NodeDescription, ExecError> {
         let generic_resources = self.supervisor.settings.units.resources().to_vec();
         let (data_path_key, ipv6_addresses) = (self.networks.public_key().await, self.networks.ipv6_addresses().await);
         // A report counts as sent, so nothing may fail after it.
-        let mut machine = machine()?;
+        let mut machine = describe_machine().map_err(|error| ExecError {
+            action: "read the resources of the machine",
+            kind: FaultKind::Node,
+            source: Box::new(error),
+        })?;
         let ability = self.runtime.id_mapping_obstacle().unwrap_or(confine::FULL);
         machine.engine_labels.insert(confine::CONFINE_LABEL.to_owned(), ability.to_owned());
         let data = self.inventory.report().await;

@@ -1,6 +1,7 @@
 //! Swarm commands on the local socket. This file converts the requests and resolves the addresses.
 //! The [`membership`](crate::membership) executes the commands.
 
+use skep_agent::executor::describe::describe_machine;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -221,7 +222,7 @@ pub(crate) async fn limited_info(membership: &Membership) -> pb::InfoReply {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         commit: crate::COMMIT.get().cloned().unwrap_or_default(),
         hostname: membership.config().hostname.clone(),
-        platform: pb::NodeDescription::from(&membership.description().await.unwrap_or_default()).platform,
+        platform: pb::NodeDescription::from(&describe_machine().unwrap_or_default()).platform,
         unlock_key_id: String::new(),
         history: None,
         ..membership.info().await
@@ -231,7 +232,7 @@ pub(crate) async fn limited_info(membership: &Membership) -> pb::InfoReply {
 /// Returns the information about this daemon for `skep info`.
 pub(crate) async fn info(membership: &Membership, runtime: &Runtime) -> pb::InfoReply {
     let config = membership.config();
-    let description = membership.description().await.unwrap_or_default();
+    let description = describe_machine().unwrap_or_default();
     let containers = runtime.list();
     let running = containers.iter().filter(|info| info.status == ContainerStatus::Running).count();
     let mut swarm = membership.info().await;

@@ -116,10 +116,10 @@ fn divide_by_36(number: &mut [u8; 32]) -> u8 {
 
 /// Multiplies a big-endian number by 36 and adds a digit. Returns `None` on overflow.
 fn append_digit(number: &mut [u8; 32], digit: u8) -> Option<()> {
-    let carry = number.iter_mut().rev().fold(u16::from(digit), |carry, byte| {
-        let value = u16::from(*byte) * 36 + carry;
-        *byte = value.to_be_bytes()[1];
-        value >> 8
+    let carry = number.as_chunks_mut().0.iter_mut().rev().fold(u128::from(digit), |carry, word| {
+        let value = u128::from(u64::from_be_bytes(*word)) * 36 + carry;
+        word.copy_from_slice(&value.to_be_bytes()[8..]);
+        value >> 64
     });
     (carry == 0).then_some(())
 }
