@@ -7,34 +7,23 @@
 //! connect in different ways.
 
 use std::error::Error;
+use std::io;
 use std::iter::successors;
-use std::{fmt, io};
 
 use rustls::{AlertDescription, CertificateError, OtherError};
 
 /// Skep's own reasons for rejecting a manager's certificate, in addition to the standard TLS
 /// errors.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TrustMismatch {
     /// The peer claims to be a manager of this swarm, but the two sides trust different root
     /// certificates.
+    #[error("a manager of this swarm answers, but one of the two does not know the other's root certificate")]
     Root,
     /// The peer belongs to another swarm or is not a manager.
+    #[error("the node that answers is not a manager of this swarm")]
     Swarm,
 }
-
-impl fmt::Display for TrustMismatch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Root => {
-                "a manager of this swarm answers, but one of the two does not know the other's root certificate"
-            }
-            Self::Swarm => "the node that answers is not a manager of this swarm",
-        })
-    }
-}
-
-impl Error for TrustMismatch {}
 
 impl From<TrustMismatch> for rustls::Error {
     fn from(why: TrustMismatch) -> Self {
@@ -44,19 +33,12 @@ impl From<TrustMismatch> for rustls::Error {
 
 /// A [`TrustMismatch::Root`] error that includes the peer's certificate. The certificate tells the
 /// caller which root certificate the peer uses.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", TrustMismatch::Root)]
 pub struct UntrustedManager {
     /// The certificate in DER.
     pub certificate: Vec<u8>,
 }
-
-impl fmt::Display for UntrustedManager {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        TrustMismatch::Root.fmt(f)
-    }
-}
-
-impl Error for UntrustedManager {}
 
 impl From<UntrustedManager> for rustls::Error {
     fn from(why: UntrustedManager) -> Self {

@@ -7,9 +7,7 @@ use prost::Message;
 use super::error::ConvertError;
 use super::fields::{each, in_range, millis, span};
 use crate::model::ContainerSpec;
-use crate::model::container::{
-    CgroupSettings, Device, HealthCheck, HealthTest, Hook, LogDriver, PreStartStep, Privileges, Ulimit,
-};
+use crate::model::container::{CgroupSettings, HealthCheck, HealthTest, Hook, PreStartStep, Privileges};
 use crate::pb;
 
 impl TryFrom<pb::ContainerSpec> for ContainerSpec {
@@ -19,8 +17,6 @@ impl TryFrom<pb::ContainerSpec> for ContainerSpec {
         if spec.image.is_empty() {
             return Err(ConvertError::Missing { message: "service", field: "the image" });
         }
-        let ulimit = |pb::Ulimit { name, soft, hard }| Ulimit { name, soft, hard };
-        let pb::LogDriver { name, options } = spec.log_driver.unwrap_or_default();
         Ok(Self {
             stop_grace: span(spec.stop_grace_ms, "the stop grace period")?,
             image: spec.image,
@@ -49,13 +45,13 @@ impl TryFrom<pb::ContainerSpec> for ContainerSpec {
             dns_search: spec.dns_search,
             dns_options: spec.dns_options,
             sysctls: spec.sysctls,
-            ulimits: spec.ulimits.into_iter().map(ulimit).collect(),
+            ulimits: spec.ulimits,
             oom_score_adj: spec.oom_score_adj,
-            privileges: spec.privileges.unwrap_or_default().into(),
+            privileges: with_device_defaults(spec.privileges.unwrap_or_default()),
             shm_bytes: spec.shm_bytes,
             domainname: spec.domainname,
             cgroup: spec.cgroup.unwrap_or_default().try_into()?,
-            log_driver: LogDriver { name, options },
+            log_driver: spec.log_driver.unwrap_or_default(),
             post_start: spec.post_start.into_iter().map(Into::into).collect(),
             pre_stop: spec.pre_stop.into_iter().map(Into::into).collect(),
             pre_start: spec.pre_start.into_iter().map(Into::into).collect(),
@@ -65,8 +61,6 @@ impl TryFrom<pb::ContainerSpec> for ContainerSpec {
 
 impl From<&ContainerSpec> for pb::ContainerSpec {
     fn from(spec: &ContainerSpec) -> Self {
-        let ulimit = |Ulimit { name, soft, hard }| pb::Ulimit { name, soft, hard };
-        let LogDriver { name, options } = spec.log_driver.clone();
         Self {
             stop_grace_ms: millis(spec.stop_grace),
             image: spec.image.clone(),
@@ -95,13 +89,13 @@ impl From<&ContainerSpec> for pb::ContainerSpec {
             dns_search: spec.dns_search.clone(),
             dns_options: spec.dns_options.clone(),
             sysctls: spec.sysctls.clone(),
-            ulimits: spec.ulimits.iter().cloned().map(ulimit).collect(),
+            ulimits: spec.ulimits.clone(),
             oom_score_adj: spec.oom_score_adj,
-            privileges: unless_default(spec.privileges.clone().into()),
+            privileges: unless_default(spec.privileges.clone()),
             shm_bytes: spec.shm_bytes,
             domainname: spec.domainname.clone(),
             cgroup: unless_default(spec.cgroup.clone().into()),
-            log_driver: unless_default(pb::LogDriver { name, options }),
+            log_driver: unless_default(spec.log_driver.clone()),
             post_start: spec.post_start.iter().cloned().map(Into::into).collect(),
             pre_stop: spec.pre_stop.iter().cloned().map(Into::into).collect(),
             pre_start: spec.pre_start.iter().cloned().map(Into::into).collect(),
@@ -160,52 +154,17 @@ impl From<HealthCheck> for pb::HealthCheck {
     }
 }
 
-impl From<pb::Privileges> for Privileges {
-    fn from(part: pb::Privileges) -> Self {
-        let device = |pb::Device { host_path, path, access }| Device {
-            path: if path.is_empty() { host_path.clone() } else { path },
-            access: if access.is_empty() { "rwm".to_owned() } else { access },
-            host_path,
-        };
-        Self {
-            privileged: part.privileged,
-            no_new_privileges: part.no_new_privileges,
-            seccomp: part.seccomp,
-            apparmor: part.apparmor,
-            devices: part.devices.into_iter().map(device).collect(),
-            device_rules: part.device_rules,
-            host_pid: part.host_pid,
-            host_ipc: part.host_ipc,
-            host_uts: part.host_uts,
-            host_cgroup: part.host_cgroup,
-            pid_container: part.pid_container,
-            ipc_container: part.ipc_container,
-            selinux_disabled: part.selinux_disabled,
-            selinux_options: part.selinux_options,
+/// Fills in the path and the access of each device that leaves them out.
+fn with_device_defaults(mut privileges: Privileges) -> Privileges {
+    for device in &mut privileges.devices {
+        if device.path.is_empty() {
+            device.path.clone_from(&device.host_path);
+        }
+        if device.access.is_empty() {
+            device.access = "rwm".to_owned();
         }
     }
-}
-
-impl From<Privileges> for pb::Privileges {
-    fn from(part: Privileges) -> Self {
-        let device = |Device { host_path, path, access }| pb::Device { host_path, path, access };
-        Self {
-            privileged: part.privileged,
-            no_new_privileges: part.no_new_privileges,
-            seccomp: part.seccomp,
-            apparmor: part.apparmor,
-            devices: part.devices.into_iter().map(device).collect(),
-            device_rules: part.device_rules,
-            host_pid: part.host_pid,
-            host_ipc: part.host_ipc,
-            host_uts: part.host_uts,
-            host_cgroup: part.host_cgroup,
-            pid_container: part.pid_container,
-            ipc_container: part.ipc_container,
-            selinux_disabled: part.selinux_disabled,
-            selinux_options: part.selinux_options,
-        }
-    }
+    privileges
 }
 
 impl TryFrom<pb::CgroupSettings> for CgroupSettings {
@@ -289,6 +248,7 @@ mod tests {
     use prost::Message;
 
     use super::*;
+    use crate::model::container::{Device, LogDriver, Ulimit};
     use crate::model::mount::{BindOptions, TmpfsOptions, VolumeOptions};
     use crate::model::{FileReference, Mount, MountKind, ObjectId, OnChange};
 

@@ -8,27 +8,12 @@ use crate::pb;
 
 /// A kind from a newer agent counts as local data, so that no task leaves it behind.
 fn kinds(entries: BTreeMap<String, i32>) -> BTreeMap<String, DataKind> {
-    let kind = |number| match pb::DataKind::try_from(number).unwrap_or(pb::DataKind::Local) {
-        pb::DataKind::Missing => DataKind::Missing,
-        pb::DataKind::Empty => DataKind::Empty,
-        pb::DataKind::Local => DataKind::Local,
-        pb::DataKind::Created => DataKind::Created,
-        pb::DataKind::Shared => DataKind::Shared,
-        pb::DataKind::Old => DataKind::Old,
-    };
+    let kind = |number| DataKind::try_from(number).unwrap_or(DataKind::Local);
     entries.into_iter().map(|(source, number)| (source, kind(number))).collect()
 }
 
 fn numbers(entries: &BTreeMap<String, DataKind>) -> BTreeMap<String, i32> {
-    let number = |kind: &DataKind| match kind {
-        DataKind::Missing => pb::DataKind::Missing,
-        DataKind::Empty => pb::DataKind::Empty,
-        DataKind::Local => pb::DataKind::Local,
-        DataKind::Created => pb::DataKind::Created,
-        DataKind::Shared => pb::DataKind::Shared,
-        DataKind::Old => pb::DataKind::Old,
-    };
-    entries.iter().map(|(source, kind)| (source.clone(), number(kind).into())).collect()
+    entries.iter().map(|(source, kind)| (source.clone(), i32::from(*kind))).collect()
 }
 
 impl From<pb::NodeData> for NodeData {
@@ -95,22 +80,13 @@ impl pb::CopyEvent {
 
 impl From<pb::DataMark> for DataMark {
     fn from(mark: pb::DataMark) -> Self {
-        let content = match pb::DataContent::try_from(mark.content).unwrap_or(pb::DataContent::Filled) {
-            pb::DataContent::Empty => DataContent::Empty,
-            pb::DataContent::Filled => DataContent::Filled,
-            pb::DataContent::Scratch => DataContent::Scratch,
-        };
+        let content = DataContent::try_from(mark.content).unwrap_or(DataContent::Filled);
         Self { id: DataId::new(mark.id), generation: mark.generation, content }
     }
 }
 
 impl From<DataMark> for pb::DataMark {
     fn from(mark: DataMark) -> Self {
-        let content = match mark.content {
-            DataContent::Empty => pb::DataContent::Empty,
-            DataContent::Filled => pb::DataContent::Filled,
-            DataContent::Scratch => pb::DataContent::Scratch,
-        };
-        Self { id: mark.id.map_or(0, DataId::get), generation: mark.generation, content: content.into() }
+        Self { id: mark.id.map_or(0, DataId::get), generation: mark.generation, content: mark.content.into() }
     }
 }

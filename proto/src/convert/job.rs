@@ -5,8 +5,7 @@ use std::time::Duration;
 use super::error::ConvertError;
 use super::fields::{each, in_range, millis, moment, moment_ms, span, span_in, unknown};
 use crate::model::{
-    ConcurrencyPolicy, JOB_HISTORY_MAX, JobRun, JobSettings, JobStatus, MissedRuns, Moment, RunCause, RunState,
-    Schedule, Zone,
+    ConcurrencyPolicy, JOB_HISTORY_MAX, JobRun, JobSettings, JobStatus, MissedRuns, Moment, RunState, Schedule, Zone,
 };
 use crate::pb;
 
@@ -18,12 +17,8 @@ impl TryFrom<pb::JobSettings> for JobSettings {
     type Error = ConvertError;
 
     fn try_from(part: pb::JobSettings) -> Result<Self, ConvertError> {
-        let concurrency = match pb::ConcurrencyPolicy::try_from(part.concurrency) {
-            Ok(pb::ConcurrencyPolicy::Forbid) => ConcurrencyPolicy::Forbid,
-            Ok(pb::ConcurrencyPolicy::Replace) => ConcurrencyPolicy::Replace,
-            Ok(pb::ConcurrencyPolicy::Allow) => ConcurrencyPolicy::Allow,
-            Err(_) => return Err(unknown("job", "concurrency policy", part.concurrency)),
-        };
+        let concurrency = ConcurrencyPolicy::try_from(part.concurrency)
+            .map_err(|_| unknown("job", "concurrency policy", part.concurrency))?;
         // The value 0 selects the default.
         in_range(part.history.max(1).into(), "the number of runs that a job keeps", 1, JOB_HISTORY_MAX.into())?;
         let remove_after = |ms| span_in(ms, "the time until an ended job is removed", REMOVE_AFTER_MS);
@@ -40,18 +35,13 @@ impl TryFrom<pb::JobSettings> for JobSettings {
 
 impl From<&JobSettings> for pb::JobSettings {
     fn from(part: &JobSettings) -> Self {
-        let concurrency = match part.concurrency {
-            ConcurrencyPolicy::Forbid => pb::ConcurrencyPolicy::Forbid,
-            ConcurrencyPolicy::Replace => pb::ConcurrencyPolicy::Replace,
-            ConcurrencyPolicy::Allow => pb::ConcurrencyPolicy::Allow,
-        };
         let ms = |span: Option<Duration>| span.map_or(0, millis);
         Self {
             backoff_limit: part.backoff_limit,
             time_limit_ms: ms(part.time_limit),
             remove_after_ms: ms(part.remove_after),
             history: part.history.unwrap_or(0),
-            concurrency: concurrency.into(),
+            concurrency: part.concurrency.into(),
             schedule: part.schedule.as_ref().map(Into::into),
         }
     }
@@ -111,11 +101,6 @@ impl TryFrom<pb::JobRun> for JobRun {
     type Error = ConvertError;
 
     fn try_from(part: pb::JobRun) -> Result<Self, ConvertError> {
-        let cause = match part.cause() {
-            pb::RunCause::Change => RunCause::Change,
-            pb::RunCause::Schedule => RunCause::Schedule,
-            pb::RunCause::User => RunCause::User,
-        };
         let state = match part.state() {
             pb::RunState::Running => RunState::Running,
             pb::RunState::Complete => RunState::Complete,
@@ -126,7 +111,7 @@ impl TryFrom<pb::JobRun> for JobRun {
         Ok(Self {
             iteration: part.iteration,
             spec_version: part.spec_version,
-            cause,
+            cause: part.cause(),
             state,
             started_at: Moment(part.started_at),
             deadline: moment(part.deadline),
@@ -141,11 +126,6 @@ impl TryFrom<pb::JobRun> for JobRun {
 
 impl From<&JobRun> for pb::JobRun {
     fn from(part: &JobRun) -> Self {
-        let cause = match part.cause {
-            RunCause::Change => pb::RunCause::Change,
-            RunCause::Schedule => pb::RunCause::Schedule,
-            RunCause::User => pb::RunCause::User,
-        };
         let state = match part.state {
             RunState::Running => pb::RunState::Running,
             RunState::Complete => pb::RunState::Complete,
@@ -155,7 +135,7 @@ impl From<&JobRun> for pb::JobRun {
         Self {
             iteration: part.iteration,
             spec_version: part.spec_version,
-            cause: cause.into(),
+            cause: part.cause.into(),
             state: state.into(),
             started_at: part.started_at.0,
             deadline: moment_ms(part.deadline),
@@ -171,6 +151,7 @@ impl From<&JobRun> for pb::JobRun {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::RunCause;
 
     #[test]
     fn job_survives_a_round_trip_through_protobuf() {

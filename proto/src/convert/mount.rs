@@ -3,7 +3,6 @@
 use super::container::unless_default;
 use super::error::ConvertError;
 use super::fields::unknown;
-use crate::model::mount::{BindOptions, TmpfsOptions, VolumeOptions};
 use crate::model::{FileReference, Mount, MountKind, ObjectId, OnChange};
 use crate::pb;
 
@@ -15,12 +14,9 @@ impl TryFrom<pb::Mount> for Mount {
         let (bind, volume) = (part.bind.and_then(unless_default), part.volume.and_then(unless_default));
         let kind = match (kind, bind, volume, part.tmpfs.and_then(unless_default)) {
             (pb::MountKind::Unspecified, ..) => return Err(unknown("mount", "type", part.kind)),
-            (pb::MountKind::Bind, options, None, None) => MountKind::Bind(options.unwrap_or_default().into()),
-            (pb::MountKind::Volume, None, options, None) => MountKind::Volume(options.unwrap_or_default().into()),
-            (pb::MountKind::Tmpfs, None, None, options) => {
-                let pb::TmpfsOptions { size_bytes, mode, options } = options.unwrap_or_default();
-                MountKind::Tmpfs(TmpfsOptions { size_bytes, mode, options })
-            }
+            (pb::MountKind::Bind, options, None, None) => MountKind::Bind(options.unwrap_or_default()),
+            (pb::MountKind::Volume, None, options, None) => MountKind::Volume(options.unwrap_or_default()),
+            (pb::MountKind::Tmpfs, None, None, options) => MountKind::Tmpfs(options.unwrap_or_default()),
             (pb::MountKind::Image, None, None, None) => MountKind::Image,
             _ => {
                 let rule = "it has options for another type of mount; remove them";
@@ -36,52 +32,11 @@ impl From<Mount> for pb::Mount {
         let with =
             |kind: pb::MountKind| Self { kind: kind.into(), source, target, read_only, subpath, ..Self::default() };
         match kind {
-            MountKind::Bind(options) => Self { bind: unless_default(options.into()), ..with(pb::MountKind::Bind) },
-            MountKind::Volume(options) => {
-                Self { volume: unless_default(options.into()), ..with(pb::MountKind::Volume) }
-            }
-            MountKind::Tmpfs(TmpfsOptions { size_bytes, mode, options }) => {
-                let tmpfs = unless_default(pb::TmpfsOptions { size_bytes, mode, options });
-                Self { tmpfs, ..with(pb::MountKind::Tmpfs) }
-            }
+            MountKind::Bind(options) => Self { bind: unless_default(options), ..with(pb::MountKind::Bind) },
+            MountKind::Volume(options) => Self { volume: unless_default(options), ..with(pb::MountKind::Volume) },
+            MountKind::Tmpfs(options) => Self { tmpfs: unless_default(options), ..with(pb::MountKind::Tmpfs) },
             MountKind::Image => with(pb::MountKind::Image),
         }
-    }
-}
-
-impl From<pb::BindOptions> for BindOptions {
-    fn from(part: pb::BindOptions) -> Self {
-        Self {
-            propagation: part.propagation,
-            non_recursive: part.non_recursive,
-            create_source: part.create_source,
-            read_only_non_recursive: part.read_only_non_recursive,
-            read_only_force_recursive: part.read_only_force_recursive,
-        }
-    }
-}
-
-impl From<BindOptions> for pb::BindOptions {
-    fn from(part: BindOptions) -> Self {
-        Self {
-            propagation: part.propagation,
-            non_recursive: part.non_recursive,
-            create_source: part.create_source,
-            read_only_non_recursive: part.read_only_non_recursive,
-            read_only_force_recursive: part.read_only_force_recursive,
-        }
-    }
-}
-
-impl From<pb::VolumeOptions> for VolumeOptions {
-    fn from(pb::VolumeOptions { no_copy, labels, driver, driver_options }: pb::VolumeOptions) -> Self {
-        Self { no_copy, labels, driver, driver_options }
-    }
-}
-
-impl From<VolumeOptions> for pb::VolumeOptions {
-    fn from(VolumeOptions { no_copy, labels, driver, driver_options }: VolumeOptions) -> Self {
-        Self { no_copy, labels, driver, driver_options }
     }
 }
 

@@ -6,13 +6,10 @@ use std::str::FromStr;
 use ipnet::{IpNet, Ipv4Net};
 
 use super::error::ConvertError;
-use super::fields::{each, in_range, unknown};
+use super::fields::{each, in_range};
 use crate::model::network::is_usable_range;
 use crate::model::subnet::{DATA_PATH_PORT_DEFAULT, POOLS_MAX, SUBNET_BITS_DEFAULT};
-use crate::model::{
-    AttachedContainer, EndpointMode, NetworkAddress, NetworkAttachment, NetworkContent, ObjectId, OverlaySettings,
-    Subnet,
-};
+use crate::model::{AttachedContainer, NetworkAddress, NetworkContent, ObjectId, OverlaySettings, Subnet};
 use crate::pb;
 
 const ADDRESS_RULE: &str = "write an IP address, such as 10.1.0.1";
@@ -87,37 +84,6 @@ impl From<&Subnet> for pb::Subnet {
             ip_range: optional_text(subnet.range),
             aux_addresses: subnet.reserved.iter().map(|(name, address)| (name.clone(), address.to_string())).collect(),
             last_given: optional_text(subnet.last_given),
-        }
-    }
-}
-
-impl From<pb::NetworkAttachment> for NetworkAttachment {
-    fn from(part: pb::NetworkAttachment) -> Self {
-        Self { network: part.network, aliases: part.aliases, driver_options: part.driver_options }
-    }
-}
-
-impl From<&NetworkAttachment> for pb::NetworkAttachment {
-    fn from(part: &NetworkAttachment) -> Self {
-        let NetworkAttachment { network, aliases, driver_options } = part.clone();
-        Self { network, aliases, driver_options }
-    }
-}
-
-/// Reads the endpoint mode of a service.
-pub(super) fn endpoint_mode(number: i32) -> Result<EndpointMode, ConvertError> {
-    match pb::EndpointMode::try_from(number) {
-        Ok(pb::EndpointMode::Vip) => Ok(EndpointMode::Vip),
-        Ok(pb::EndpointMode::Dnsrr) => Ok(EndpointMode::Dnsrr),
-        Err(_) => Err(unknown("service spec", "endpoint mode", number)),
-    }
-}
-
-impl From<EndpointMode> for pb::EndpointMode {
-    fn from(mode: EndpointMode) -> Self {
-        match mode {
-            EndpointMode::Vip => Self::Vip,
-            EndpointMode::Dnsrr => Self::Dnsrr,
         }
     }
 }

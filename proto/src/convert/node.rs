@@ -1,12 +1,12 @@
 //! Converts nodes between messages and validated values.
 
 use super::error::ConvertError;
-use super::fields::{meta, meta_out, required, unknown};
+use super::fields::{each, meta, meta_out, moment, moment_ms, required, unknown};
 use super::network::optional_text;
 use crate::model::network::USED_RANGES_MAX;
 use crate::model::{
-    Availability, KeptVolumes, KeyFingerprint, ManagerStatus, Moment, Node, NodeData, NodeDescription, NodeId,
-    NodeRole, NodeSpec, NodeState, NodeStatus, Platform,
+    Availability, KeyFingerprint, Moment, Node, NodeData, NodeDescription, NodeId, NodeRole, NodeSpec, NodeStatus,
+    Platform,
 };
 use crate::pb;
 
@@ -23,7 +23,7 @@ impl TryFrom<pb::Node> for Node {
             description: node.description.unwrap_or_default().into(),
             status: required(node.status, "node", "status")?.try_into()?,
             role,
-            manager: node.manager.map(|m| ManagerStatus { raft_id: m.raft_id, address: m.address }),
+            manager: node.manager,
             certificate: node.certificate,
             proven_key: KeyFingerprint::from_bytes(&node.proven_key),
         })
@@ -32,14 +32,13 @@ impl TryFrom<pb::Node> for Node {
 
 impl From<&Node> for pb::Node {
     fn from(node: &Node) -> Self {
-        let manager = |m: &ManagerStatus| pb::ManagerStatus { raft_id: m.raft_id, address: m.address.clone() };
         Self {
             meta: meta_out(node.id.to_bytes(), &node.meta),
             spec: Some((&node.spec).into()),
             description: Some((&node.description).into()),
             status: Some((&node.status).into()),
             role: pb::NodeRole::from(node.role).into(),
-            manager: node.manager.as_ref().map(manager),
+            manager: node.manager.clone(),
             certificate: node.certificate.clone(),
             proven_key: node.proven_key.map(KeyFingerprint::to_bytes).unwrap_or_default(),
         }
@@ -70,24 +69,16 @@ impl TryFrom<pb::NodeStatus> for NodeStatus {
     type Error = ConvertError;
 
     fn try_from(status: pb::NodeStatus) -> Result<Self, ConvertError> {
-        let state = match status.state() {
-            pb::NodeState::Unknown => NodeState::Unknown,
-            pb::NodeState::Ready => NodeState::Ready,
-            pb::NodeState::Down => NodeState::Down,
-            pb::NodeState::Disconnected => NodeState::Disconnected,
-        };
-        let containers = super::fields::each(status.containers)?;
-        let number = u16::try_from(status.number).unwrap_or(0);
         Ok(Self {
-            state,
+            state: status.state(),
             message: status.message,
             address: status.address,
             since: Moment(status.since),
-            number,
-            containers,
-            kept_volumes: status.kept_volumes.into_iter().map(Into::into).collect(),
-            drained_since: (status.drained_since != 0).then_some(Moment(status.drained_since)),
-            volume_moves: super::fields::each(status.volume_moves)?,
+            number: u16::try_from(status.number).unwrap_or(0),
+            containers: each(status.containers)?,
+            kept_volumes: status.kept_volumes,
+            drained_since: moment(status.drained_since),
+            volume_moves: each(status.volume_moves)?,
             moved_volumes: status.moved_volumes,
         })
     }
@@ -95,37 +86,18 @@ impl TryFrom<pb::NodeStatus> for NodeStatus {
 
 impl From<&NodeStatus> for pb::NodeStatus {
     fn from(status: &NodeStatus) -> Self {
-        let state = match status.state {
-            NodeState::Unknown => pb::NodeState::Unknown,
-            NodeState::Ready => pb::NodeState::Ready,
-            NodeState::Down => pb::NodeState::Down,
-            NodeState::Disconnected => pb::NodeState::Disconnected,
-        };
-        let (message, address) = (status.message.clone(), status.address.clone());
         Self {
-            state: state.into(),
-            message,
-            address,
+            state: status.state.into(),
+            message: status.message.clone(),
+            address: status.address.clone(),
             since: status.since.0,
             number: status.number.into(),
             containers: status.containers.iter().map(Into::into).collect(),
-            kept_volumes: status.kept_volumes.iter().cloned().map(Into::into).collect(),
-            drained_since: status.drained_since.map_or(0, |since| since.0),
+            kept_volumes: status.kept_volumes.clone(),
+            drained_since: moment_ms(status.drained_since),
             volume_moves: status.volume_moves.iter().map(Into::into).collect(),
             moved_volumes: status.moved_volumes.clone(),
         }
-    }
-}
-
-impl From<pb::KeptVolumes> for KeptVolumes {
-    fn from(pb::KeptVolumes { service, names, slots, version }: pb::KeptVolumes) -> Self {
-        Self { service, names, slots, version }
-    }
-}
-
-impl From<KeptVolumes> for pb::KeptVolumes {
-    fn from(KeptVolumes { service, names, slots, version }: KeptVolumes) -> Self {
-        Self { service, names, slots, version }
     }
 }
 
@@ -140,7 +112,7 @@ impl From<pb::NodeDescription> for NodeDescription {
             hostname: part.hostname,
             platform: Platform { os: platform.os, architecture: platform.architecture },
             resources: part.resources.unwrap_or_default().into(),
-            generic_resources: part.generic_resources.into_iter().map(Into::into).collect(),
+            generic_resources: part.generic_resources,
             engine_version: part.engine_version,
             reported_protocol: part.protocol,
             engine_labels: part.engine_labels,
@@ -170,7 +142,7 @@ impl From<&NodeDescription> for pb::NodeDescription {
             protocol: part.reported_protocol,
             engine_labels: part.engine_labels.clone(),
             trouble: part.trouble.clone(),
-            generic_resources: part.generic_resources.iter().map(Into::into).collect(),
+            generic_resources: part.generic_resources.clone(),
             data_path_address: optional_text(part.data_path_address),
             data_path_key: part.data_path_key.map(Vec::from).unwrap_or_default(),
             ipv6_addresses: part.ipv6_addresses.iter().take(IPV6_ADDRESSES_MAX).map(ToString::to_string).collect(),
@@ -229,6 +201,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+    use crate::model::{KeptVolumes, ManagerStatus, NodeState};
 
     #[test]
     fn node_survives_a_round_trip_through_protobuf() {

@@ -1,10 +1,10 @@
-//! Converts placement rules and generic resources between messages and validated values.
+//! Converts placement rules between messages and validated values.
 
 use super::error::ConvertError;
 use super::fields::{millis, span, span_in};
 use crate::model::{
-    Affinity, Constraint, GenericResource, Moment, MoveStatus, NodeId, Operand, Placement, PlacementStatus, Platform,
-    Strategy, TaskId, VolumeNode,
+    Affinity, Constraint, Moment, MoveStatus, NodeId, Operand, Placement, PlacementStatus, Platform, Strategy, TaskId,
+    VolumeNode,
 };
 use crate::pb;
 
@@ -79,18 +79,6 @@ impl From<&Constraint> for pb::Constraint {
             Operand::List(values) => Self { values, ..common },
             Operand::Exists => Self { exists: true, ..common },
         }
-    }
-}
-
-impl From<pb::GenericResource> for GenericResource {
-    fn from(part: pb::GenericResource) -> Self {
-        Self { kind: part.kind, count: part.count, names: part.names }
-    }
-}
-
-impl From<&GenericResource> for pb::GenericResource {
-    fn from(part: &GenericResource) -> Self {
-        Self { kind: part.kind.clone(), count: part.count, names: part.names.clone() }
     }
 }
 

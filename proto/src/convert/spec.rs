@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use super::error::ConvertError;
 use super::fields::{each, exact_span, in_range, millis, port, required, span, span_rest_ns, unknown};
-use super::network::{endpoint_mode, optional_address, optional_text};
+use super::network::{optional_address, optional_text};
 use super::rollout::{span_ms_unless, span_or};
 use crate::model::disconnect::{STOP_AFTER_MAX, STOP_AFTER_MIN};
 use crate::model::rollout::RESTART_MAX_DELAY_DEFAULT;
 use crate::model::{
-    JobSettings, MinAvailable, Mode, OnDisconnect, PortConfig, Protocol, PublishMode, Resources, RestartCondition,
-    RestartPolicy, ServiceName, ServiceSpec, SharedTaskSpec, TaskSpec, UpdateConfig,
+    EndpointMode, JobSettings, MinAvailable, Mode, OnDisconnect, PortConfig, Protocol, PublishMode, Resources,
+    RestartCondition, RestartPolicy, ServiceName, ServiceSpec, SharedTaskSpec, TaskSpec, UpdateConfig,
 };
 use crate::pb;
 
@@ -30,7 +30,8 @@ impl TryFrom<pb::ServiceSpec> for ServiceSpec {
             job: spec.job.unwrap_or_default().try_into()?,
             ports: each(spec.ports)?,
             routes: spec.routes,
-            endpoint_mode: endpoint_mode(spec.endpoint_mode)?,
+            endpoint_mode: EndpointMode::try_from(spec.endpoint_mode)
+                .map_err(|_| unknown("service spec", "endpoint mode", spec.endpoint_mode))?,
             update: spec.update.map(UpdateConfig::try_from).transpose()?.unwrap_or_default(),
             rollback: spec.rollback.map(UpdateConfig::try_from).transpose()?.unwrap_or_default(),
             autoscale: spec.autoscale.map(TryInto::try_into).transpose()?,
@@ -49,7 +50,7 @@ impl From<&ServiceSpec> for pb::ServiceSpec {
             job: (spec.job != JobSettings::default()).then(|| (&spec.job).into()),
             ports: spec.ports.iter().map(Into::into).collect(),
             routes: spec.routes.clone(),
-            endpoint_mode: pb::EndpointMode::from(spec.endpoint_mode).into(),
+            endpoint_mode: spec.endpoint_mode.into(),
             update: Some((&spec.update).into()),
             rollback: (spec.rollback != UpdateConfig::default()).then(|| (&spec.rollback).into()),
             autoscale: spec.autoscale.as_ref().map(Into::into),
@@ -124,10 +125,10 @@ impl TryFrom<pb::TaskSpec> for TaskSpec {
     fn try_from(spec: pb::TaskSpec) -> Result<Self, ConvertError> {
         Ok(Self {
             container: required(spec.container, "task spec", "container")?.try_into()?,
-            networks: spec.networks.into_iter().map(Into::into).collect(),
+            networks: spec.networks,
             limits: spec.limits.unwrap_or_default().into(),
             reservations: spec.reservations.unwrap_or_default().into(),
-            generic_reservations: spec.generic_reservations.into_iter().map(Into::into).collect(),
+            generic_reservations: spec.generic_reservations,
             restart: spec.restart.map(RestartPolicy::try_from).transpose()?.unwrap_or_default(),
             placement: spec.placement.unwrap_or_default().try_into()?,
             force_update: spec.force_update,
@@ -154,10 +155,10 @@ impl From<&TaskSpec> for pb::TaskSpec {
     fn from(spec: &TaskSpec) -> Self {
         Self {
             container: Some((&spec.container).into()),
-            networks: spec.networks.iter().map(Into::into).collect(),
+            networks: spec.networks.clone(),
             limits: Some(spec.limits.into()),
             reservations: Some(spec.reservations.into()),
-            generic_reservations: spec.generic_reservations.iter().map(Into::into).collect(),
+            generic_reservations: spec.generic_reservations.clone(),
             restart: Some((&spec.restart).into()),
             placement: Some((&spec.placement).into()),
             force_update: spec.force_update,

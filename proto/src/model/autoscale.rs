@@ -69,8 +69,7 @@ pub fn parse_millis(text: &str) -> Option<u64> {
 /// Formats thousandths as a decimal number.
 #[must_use]
 pub fn millis_text(millis: u64) -> String {
-    let text = format!("{}.{:03}", millis / 1000, millis % 1000);
-    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+    skep_common::decimal::format(millis, 3)
 }
 
 #[cfg(test)]

@@ -171,7 +171,7 @@ impl Constraint {
     /// Returns whether a node with this role can satisfy the constraint.
     #[must_use]
     pub fn admits_role(&self, role: NodeRole) -> bool {
-        let is_listed = self.values().iter().any(|value| value.eq_ignore_ascii_case(role_name(role)));
+        let is_listed = self.values().iter().any(|value| value.eq_ignore_ascii_case(role.name()));
         attribute(&self.key) != Some(Attribute::Role) || is_listed == self.equal
     }
 
@@ -283,20 +283,13 @@ fn matches(attribute: Attribute<'_>, value: &str, node: &Node) -> bool {
         Attribute::Id => same(&node.id.to_string()),
         Attribute::Hostname => same(&node.description.hostname),
         Attribute::Ip => within(value, &node.status.address),
-        Attribute::Role => same(role_name(node.role)),
+        Attribute::Role => same(node.role.name()),
         Attribute::Os => same(&node.description.platform.os),
         Attribute::Arch => {
             architecture(&node.description.platform.architecture).eq_ignore_ascii_case(architecture(value))
         }
         Attribute::Label(name) => label(node.spec.labels.get(name)),
         Attribute::EngineLabel(name) => label(node.description.engine_labels.get(name)),
-    }
-}
-
-fn role_name(role: NodeRole) -> &'static str {
-    match role {
-        NodeRole::Worker => "worker",
-        NodeRole::Manager => "manager",
     }
 }
 

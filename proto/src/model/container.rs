@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::file::{FileReference, OnChange};
 use super::mount::Mount;
 use super::object::ObjectKind;
+pub use crate::pb::{Device, LogDriver, Privileges, Ulimit};
 
 /// Specification of a container. If a field is empty, the value in the image is used.
 #[derive(Clone, Debug, PartialEq)]
@@ -67,12 +68,13 @@ pub struct ContainerSpec {
     pub dns_options: Vec<String>,
     /// Kernel parameters of the container's own namespaces.
     pub sysctls: BTreeMap<String, String>,
-    /// Limits for each process.
+    /// Limits for each process. -1 means unlimited.
     pub ulimits: Vec<Ulimit>,
     /// A number from -1000 to 1000. If the node runs out of memory, the kernel first kills
     /// processes with a high number.
     pub oom_score_adj: i32,
-    /// Settings that change how the container is isolated from its node.
+    /// Settings that change how the container is isolated from its node. Each device has a path and
+    /// an access, because the conversion fills in the defaults.
     pub privileges: Privileges,
     /// Size of `/dev/shm` in bytes. If zero, the size is 64 MiB.
     pub shm_bytes: u64,
@@ -232,67 +234,11 @@ pub enum HealthTest {
     Shell(String),
 }
 
-/// A resource limit (ulimit) for each process in a container. -1 means unlimited.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ulimit {
-    /// Name of the limit, for example `nofile`.
-    pub name: String,
-    /// The limit that the kernel enforces.
-    pub soft: i64,
-    /// The value up to which a process can raise its limit.
-    pub hard: i64,
-}
-
 /// The value of `seccomp` and `apparmor` that turns the protection off.
 pub const UNCONFINED: &str = "unconfined";
 
 /// The prefix in `container:NAME`, which selects the namespace of another container.
 pub const CONTAINER_PREFIX: &str = "container:";
-
-/// Settings that change how a container is isolated from its node.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Privileges {
-    /// Whether the container has all capabilities and devices, and no system call filter.
-    pub privileged: bool,
-    /// Whether the kernel prevents programs from gaining privileges, for example from setuid files.
-    pub no_new_privileges: bool,
-    /// A profile in Docker's JSON format, or [`UNCONFINED`]. Empty for the default profile.
-    pub seccomp: String,
-    /// Name of an AppArmor profile that is loaded on the nodes, or [`UNCONFINED`]. Empty for the
-    /// default profile.
-    pub apparmor: String,
-    /// Devices of the node that the container can use.
-    pub devices: Vec<Device>,
-    /// Rules that allow access to devices, for example `c 10:200 rwm`.
-    pub device_rules: Vec<String>,
-    /// Whether the container uses the pid namespace of the node.
-    pub host_pid: bool,
-    /// Whether the container uses the IPC namespace of the node.
-    pub host_ipc: bool,
-    /// Whether the container uses the UTS namespace of the node.
-    pub host_uts: bool,
-    /// Whether the container uses the cgroup namespace of the node.
-    pub host_cgroup: bool,
-    /// Name of a container on the same node whose pid namespace the container uses, or empty.
-    pub pid_container: String,
-    /// Name of a container on the same node whose IPC namespace the container uses, or empty.
-    pub ipc_container: String,
-    /// Whether the container gets no SELinux labels.
-    pub selinux_disabled: bool,
-    /// Parts of the SELinux labels that differ from the default, for example `type:spc_t`.
-    pub selinux_options: Vec<String>,
-}
-
-/// A device of the node that a container can use.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Device {
-    /// Path on the node.
-    pub host_path: String,
-    /// Path in the container.
-    pub path: String,
-    /// Allowed kinds of access: `r` for reading, `w` for writing and `m` for `mknod`.
-    pub access: String,
-}
 
 /// Cgroup settings that the scheduler does not use. If a field is zero or empty, the kernel's
 /// default applies.
@@ -330,16 +276,6 @@ pub struct CgroupSettings {
     pub device_read_iops: BTreeMap<String, u64>,
     /// Limit in operations per second for writing to each disk.
     pub device_write_iops: BTreeMap<String, u64>,
-}
-
-/// The log driver, which receives a container's output. Names and options are the same as in
-/// Docker.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LogDriver {
-    /// Name of the driver. Empty for the default of the node's daemon.
-    pub name: String,
-    /// Options of the driver.
-    pub options: BTreeMap<String, String>,
 }
 
 /// A command that runs in a container, after the container has started or before it stops.

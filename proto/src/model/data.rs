@@ -16,6 +16,7 @@ use super::mount::{Mount, MountKind, clean_path};
 use super::spec::{Mode, ServiceSpec, TaskSpec};
 use super::stack::{IMAGE_LABEL, NAMESPACE_LABEL};
 use super::template::{Piece, Placeholder, pieces};
+pub use crate::pb::DataKind;
 
 /// The label that tells a node that a template belongs to a job. No stored service has it.
 pub const JOB_LABEL: &str = "skep.template.job";
@@ -30,23 +31,6 @@ const SYSTEM_PATHS: [&str; 7] = ["/proc", "/sys", "/dev", "/run", "/var/run", "/
 /// directory, and the makers of Lustre, GPFS and BeeGFS.
 const SHARED_FILESYSTEMS: &str =
     "nfs nfs4 cifs smb3 ceph glusterfs fuse 9p virtiofs afs autofs gfs2 ocfs2 orangefs pvfs2 lustre gpfs beegfs";
-
-/// What a node has under the name of a source.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DataKind {
-    /// Nothing.
-    Missing,
-    /// An empty directory.
-    Empty,
-    /// Data on the node's own disk.
-    Local,
-    /// Like `Local`, in a directory that the node has created for a task.
-    Created,
-    /// Something that binds no task: shared storage, a socket or a device.
-    Shared,
-    /// The old copy of a volume that has moved to another node. No task may mount it.
-    Old,
-}
 
 impl DataKind {
     /// Returns whether the node has data of its own.

@@ -5,6 +5,7 @@ use std::num::NonZeroU64;
 
 use super::id::ServiceId;
 use crate::pb;
+pub use crate::pb::DataContent;
 
 /// Maximum number of deleted volumes that a node reports. It forgets the oldest first.
 pub const DELETED_MAX: usize = 1_024;
@@ -15,19 +16,6 @@ pub type DataId = NonZeroU64;
 /// For some copies, the epoch and the Raft index at which a slot has got or left them.
 pub type CopyEvents = BTreeMap<DataId, (u64, u64)>;
 
-/// Says whether a directory has files. The order is that of knowledge: a slot remembers the highest
-/// value that a node has reported for its data.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum DataContent {
-    /// The directory is empty.
-    #[default]
-    Empty,
-    /// The directory has files.
-    Filled,
-    /// The application itself has emptied the directory, so it may be empty at any time.
-    Scratch,
-}
-
 /// The identity of one copy of data, as its node sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DataMark {
@@ -35,7 +23,8 @@ pub struct DataMark {
     pub id: Option<DataId>,
     /// Each move raises this counter.
     pub generation: u32,
-    /// Whether the copy has files.
+    /// Whether the copy has files. The order is that of knowledge: a slot remembers the highest
+    /// value that a node has reported for its data.
     pub content: DataContent,
 }
 

@@ -42,10 +42,10 @@ impl std::fmt::Debug for Grant {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GrantError {
     /// The token was replaced.
-    #[error("join: the token was replaced; get the new one with `swarm join-token {}`", role_name(*.0))]
+    #[error("join: the token was replaced; get the new one with `swarm join-token {}`", .0.name())]
     Rotated(NodeRole),
     /// The token has expired.
-    #[error("join: the token expired {} ago; get another one with `swarm join-token {}`", coarse_duration(*since), role_name(*role))]
+    #[error("join: the token expired {} ago; get another one with `swarm join-token {}`", coarse_duration(*since), role.name())]
     Expired {
         /// Role of the token.
         role: NodeRole,
@@ -53,7 +53,7 @@ pub enum GrantError {
         since: Duration,
     },
     /// The allowed number of nodes has already joined with the token.
-    #[error("join: the token was valid for {} and is used up; get another one with `swarm join-token {}`", join_count(*uses), role_name(*role))]
+    #[error("join: the token was valid for {} and is used up; get another one with `swarm join-token {}`", join_count(*uses), role.name())]
     UsedUp {
         /// Role of the token.
         role: NodeRole,
@@ -87,13 +87,6 @@ pub fn make_room(grants: &mut Vec<Grant>, now: Moment) -> bool {
         grants.remove(place);
     }
     true
-}
-
-fn role_name(role: NodeRole) -> &'static str {
-    match role {
-        NodeRole::Worker => "worker",
-        NodeRole::Manager => "manager",
-    }
 }
 
 fn join_count(uses: u32) -> String {

@@ -7,6 +7,7 @@ use super::moment::Moment;
 use super::schedule::{Schedule, ScheduleError};
 use super::service::Service;
 use super::spec::{Mode, ServiceSpec};
+pub use crate::pb::{ConcurrencyPolicy, RunCause};
 
 /// Default number of runs that a job keeps.
 pub(crate) const JOB_HISTORY_DEFAULT: u32 = 5;
@@ -36,18 +37,6 @@ pub struct JobSettings {
     pub concurrency: ConcurrencyPolicy,
     /// The times at which the job runs. If `None`, the job runs whenever its spec changes.
     pub schedule: Option<Schedule>,
-}
-
-/// What happens if a run is due while another run is still active.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ConcurrencyPolicy {
-    /// The new run does not start.
-    #[default]
-    Forbid,
-    /// The old run stops.
-    Replace,
-    /// The new run starts, and the old run continues.
-    Allow,
 }
 
 /// The runs of a job.
@@ -91,17 +80,6 @@ pub struct JobRun {
     pub failures: u32,
     /// One sentence that explains the state of the run. Empty if there is nothing to explain.
     pub message: String,
-}
-
-/// Why a run started.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RunCause {
-    /// The job was created or updated.
-    Change,
-    /// The job's schedule has started the run.
-    Schedule,
-    /// A user has requested the run.
-    User,
 }
 
 /// State of a run.

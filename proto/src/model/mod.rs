@@ -1,6 +1,6 @@
 //! Validated values: names are well-formed, numbers are within their bounds, and each id is of the
 //! right kind. All decisions use these types. Only [`crate::convert`] and the managers' own code
-//! create them.
+//! create them. If a message already has the right form, the model re-exports it from [`crate::pb`].
 //!
 //! - [`id`]: one id type for each kind of object, so that the compiler finds mixed-up ids.
 //! - [`moment`]: time and random seeds as values. [`time`]: a clock that never goes back.

@@ -9,6 +9,7 @@ use sha2::{Digest, Sha256};
 use super::container::CONTAINER_PREFIX;
 use super::id::{NodeId, ObjectId};
 use super::subnet::{Subnet, overlap};
+pub use crate::pb::{EndpointMode, NetworkAttachment};
 
 /// Name of the ingress network that is created with a new swarm.
 pub const INGRESS_NAME: &str = "ingress";
@@ -228,18 +229,6 @@ pub enum NetworkProblem {
     },
 }
 
-/// Connects the tasks of a service to a network.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NetworkAttachment {
-    /// Id of an overlay network as text, or `host`, `none`, `bridge` or `container:NAME`. A request
-    /// may also contain the name of a network. The API replaces the name with the id.
-    pub network: String,
-    /// Additional DNS names of the service on this network.
-    pub aliases: Vec<String>,
-    /// Options for Docker's network drivers.
-    pub driver_options: BTreeMap<String, String>,
-}
-
 impl NetworkAttachment {
     /// Returns the id of the overlay network, or `None` if the network is local to a node.
     #[must_use]
@@ -276,16 +265,6 @@ pub fn has_host_network(attachments: &[NetworkAttachment]) -> bool {
 /// Returns the overlay networks among these attachments.
 pub fn overlays(attachments: &[NetworkAttachment]) -> impl Iterator<Item = ObjectId> {
     attachments.iter().filter_map(NetworkAttachment::overlay)
-}
-
-/// Decides what the DNS name of a service resolves to.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum EndpointMode {
-    /// One virtual IP address, which balances connections across the ready tasks.
-    #[default]
-    Vip,
-    /// The addresses of the ready tasks.
-    Dnsrr,
 }
 
 /// An address of a task or service on an overlay network.

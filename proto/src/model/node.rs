@@ -17,6 +17,7 @@ use super::network::AttachedContainer;
 use super::placement::GenericResource;
 use super::spec::Resources;
 use super::volume_move::VolumeMove;
+pub use crate::pb::{KeptVolumes, ManagerStatus, NodeState};
 
 /// A node and its state in the cluster.
 #[derive(Clone, Debug, PartialEq)]
@@ -33,7 +34,7 @@ pub struct Node {
     pub status: NodeStatus,
     /// Role in the node's certificate. `spec.role` is the desired role.
     pub role: NodeRole,
-    /// Raft membership of the node. `None` for a worker.
+    /// Raft membership of the node. `None` for a worker. A Raft id is never reused.
     pub manager: Option<ManagerStatus>,
     /// The most recently issued certificate, in PEM format.
     pub certificate: String,
@@ -121,6 +122,15 @@ pub enum NodeRole {
     Manager,
 }
 
+impl NodeRole {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Worker => "worker",
+            Self::Manager => "manager",
+        }
+    }
+}
+
 /// The agent's description of its machine.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeDescription {
@@ -185,24 +195,12 @@ pub struct Platform {
     pub architecture: String,
 }
 
-/// Connection state of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum NodeState {
-    /// The node has not connected to the current leader yet. Its tasks are not moved.
-    Unknown,
-    /// The node is connected.
-    Ready,
-    /// The node is not connected. Its tasks are started on other nodes.
-    Down,
-    /// The daemon is away, for example for an upgrade. The node gets no new tasks. The node keeps
-    /// its existing tasks if it reconnects soon.
-    Disconnected,
-}
-
 /// Connection state of a node, and the reason for this state.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodeStatus {
-    /// The state.
+    /// The state. An `Unknown` node has not connected to the current leader yet, and keeps its tasks.
+    /// The tasks of a node that is `Down` are started on other nodes. A `Disconnected` node gets no
+    /// new tasks, and keeps its tasks if it reconnects soon.
     pub state: NodeState,
     /// The reason in a few words.
     pub message: String,
@@ -247,28 +245,6 @@ impl NodeStatus {
             moved_volumes: BTreeMap::new(),
         }
     }
-}
-
-/// Volumes that a removed service has left on a node. A user may have deleted them since.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeptVolumes {
-    /// Name of the service, in lower case.
-    pub service: String,
-    /// Names of the volumes. They are templates if each slot has its own volumes.
-    pub names: Vec<String>,
-    /// The slots whose data is on this node. A single replica has the slot 1.
-    pub slots: Vec<u32>,
-    /// Raft index of the removal.
-    pub version: u64,
-}
-
-/// Raft membership of a manager.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ManagerStatus {
-    /// Raft id. It is never reused after the manager was removed.
-    pub raft_id: u64,
-    /// HOST:PORT at which the other managers reach this manager.
-    pub address: String,
 }
 
 /// Status message of a node that has left the swarm. The message is persisted with the node, so

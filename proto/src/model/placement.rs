@@ -13,6 +13,7 @@ use super::mount::{Mount, MountKind};
 use super::node::{Node, NodeDescription, Platform};
 use super::spec::TaskSpec;
 use super::template::{Piece, Placeholder, pieces};
+pub use crate::pb::GenericResource;
 
 /// The filesystem types that store their data outside the node.
 const REMOTE_FILESYSTEMS: [&str; 5] = ["nfs", "nfs4", "cifs", "smb3", "ceph"];
@@ -68,18 +69,6 @@ pub enum Strategy {
     Spread,
     /// Prefer the fullest node that still has enough resources for the task.
     Binpack,
-}
-
-/// A countable resource other than CPU and memory. Nodes offer such resources, and tasks reserve
-/// them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GenericResource {
-    /// Kind of the resource, such as `gpu`. Comparisons ignore case.
-    pub kind: String,
-    /// Number of units.
-    pub count: u64,
-    /// The name of each unit, if the node knows the names. Empty in a reservation.
-    pub names: Vec<String>,
 }
 
 /// Placement decisions of a service. They are kept even after the affected tasks are deleted.

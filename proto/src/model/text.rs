@@ -29,18 +29,10 @@ pub fn shorten(text: &str, max: usize) -> Cow<'_, str> {
     if text.len() <= max {
         return Cow::Borrowed(text);
     }
-    let Some(room) = max.checked_sub(GAP.len()) else { return Cow::Borrowed(&text[..boundary(text, max)]) };
-    let head = boundary(text, room - room / 3);
-    let mut tail = text.len() - room / 3;
-    while !text.is_char_boundary(tail) {
-        tail += 1;
-    }
+    let Some(room) = max.checked_sub(GAP.len()) else { return Cow::Borrowed(&text[..text.floor_char_boundary(max)]) };
+    let head = text.floor_char_boundary(room - room / 3);
+    let tail = text.ceil_char_boundary(text.len() - room / 3);
     Cow::Owned([&text[..head], GAP, &text[tail..]].concat())
-}
-
-/// Returns the last character boundary at or before `at`.
-fn boundary(text: &str, at: usize) -> usize {
-    (0..=at).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0)
 }
 
 #[cfg(test)]
