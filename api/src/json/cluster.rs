@@ -3,6 +3,7 @@
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use skep_proto::model::moment::millis;
+use skep_proto::model::subnet::{DATA_PATH_PORT_DEFAULT, SUBNET_BITS_DEFAULT};
 use skep_proto::model::{RaftTiming, SnapshotSettings};
 use skep_proto::pb;
 
@@ -13,10 +14,6 @@ use super::parts::{nanos, or_null, with_meta};
 
 /// The default address pool for the subnets of overlay networks.
 const ADDRESS_POOL_DEFAULT: &str = "10.0.0.0/8";
-/// The default prefix length of these subnets.
-const SUBNET_BITS_DEFAULT: u32 = 24;
-/// The default UDP port of VXLAN.
-const DATA_PATH_PORT_DEFAULT: u32 = 4789;
 
 bodies! {
     /// The body of `/swarm/init`.
@@ -121,8 +118,8 @@ pub fn cluster_info(cluster: &pb::Cluster) -> Value {
         "TLSInfo": {"TrustRoot": cluster.root_certificate},
         "RootRotationInProgress": cluster.rotation.is_some(),
         "DefaultAddrPool": pools,
-        "SubnetSize": or(spec.subnet_bits, SUBNET_BITS_DEFAULT),
-        "DataPathPort": or(spec.data_path_port, DATA_PATH_PORT_DEFAULT),
+        "SubnetSize": or(spec.subnet_bits, SUBNET_BITS_DEFAULT.into()),
+        "DataPathPort": or(spec.data_path_port, DATA_PATH_PORT_DEFAULT.into()),
     });
     with_meta(cluster.meta.as_ref(), fields)
 }

@@ -47,9 +47,8 @@ pub(super) fn container(spec: &ContainerSpec) -> Result<(), Invalid> {
     spec.dns.iter().try_for_each(|text| name_server(text))
 }
 
-fn image(image: &str) -> Result<(), Invalid> {
-    let refuse = |InvalidReference(rule)| Invalid::Image { image: image.to_owned(), rule };
-    ImageReference::parse(image).map(drop).map_err(refuse)
+pub(super) fn image(text: &str) -> Result<(), Invalid> {
+    ImageReference::parse(text).map(drop).or_else(|InvalidReference(rule)| refuse("an image", text, rule))
 }
 
 pub(super) fn refuse(field: &'static str, text: &str, rule: &'static str) -> Result<(), Invalid> {

@@ -8,14 +8,6 @@ const TEXT_SHOWN: usize = 80;
 /// The reason why a spec was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Invalid {
-    /// The image reference is missing or malformed.
-    #[error("use {image:?} as an image: {rule}")]
-    Image {
-        /// The given image reference.
-        image: String,
-        /// The reason why it is invalid.
-        rule: &'static str,
-    },
     /// A number is out of range.
     #[error("use {value} as {field}: it must be {rule}")]
     Number {

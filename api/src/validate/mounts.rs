@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use skep_image_reference::{ImageReference, InvalidReference};
 use skep_proto::model::mount::{BindOptions, PROPAGATIONS, TmpfsOptions, VolumeOptions, clean_path};
 use skep_proto::model::template::{Piece, pieces};
 use skep_proto::model::{API_SOCKET_LABEL, ContainerSpec, FileReference, Mount, MountKind, OnChange};
 
-use super::container::{is_signal, no_zero, refuse};
+use super::container::{image, is_signal, no_zero, refuse};
 use super::invalid::Invalid;
 use super::{at_most, labels};
 use crate::limits::MOUNTS_MAX;
@@ -86,10 +85,7 @@ fn mount(mount: &Mount) -> Result<(), Invalid> {
     }
     match kind {
         MountKind::Volume(options) => volume(mount, options),
-        MountKind::Image => {
-            let refuse = |InvalidReference(rule)| Invalid::Image { image: source.clone(), rule };
-            ImageReference::parse(source).map(drop).map_err(refuse)
-        }
+        MountKind::Image => image(source),
         _ if !subpath.is_empty() => refuse("the subpath of a mount", subpath, "only volumes and images have one"),
         MountKind::Bind(options) => bind(mount, options),
         MountKind::Tmpfs(_) if !source.is_empty() => refuse("the source of a tmpfs", source, "a tmpfs has no source"),

@@ -56,7 +56,7 @@ fn malformed_image_reference_is_refused() {
     let check = |image: &str| with(|spec| spec.task.container.image = image.to_owned());
     assert_eq!(check(&format!("localhost:5000/web:1@sha512:{}", "a".repeat(128))), Ok(()));
     for bad in ["", "Nginx", "nginx@sha256:12"] {
-        assert!(matches!(check(bad), Err(Invalid::Image { .. })), "{bad}");
+        assert!(matches!(check(bad), Err(Invalid::Text { field: "an image", .. })), "{bad}");
     }
 }
 
