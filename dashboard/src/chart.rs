@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
+use skep_proto::model::history::MINUTE_MS;
 use skep_proto::pb;
 
 use crate::html::{now_ms, size};
-
-const MINUTE_MS: u64 = 60_000;
 
 /// The least top of the scales keeps the noise of an idle service flat: 1% of a core, or 10 MB.
 const USAGE_TOP_MIN: u64 = 10_000_000;

@@ -2,8 +2,8 @@
 
 use std::fmt::Debug;
 
+pub(crate) use skep_api::json::id_text;
 use skep_proto::model::NODE_LEFT;
-use skep_proto::model::id::to_text;
 use skep_proto::model::stack::stack_of;
 use skep_proto::pb::service_spec::Mode;
 use skep_proto::pb::{self, Availability, NodeState, RunState, StackState, TaskState, UpdateState};
@@ -19,10 +19,6 @@ fn used_percent(disk: pb::DiskSpace) -> Option<u64> {
 
 pub(crate) fn is_almost_full(disk: pb::DiskSpace) -> bool {
     used_percent(disk) >= Some(DISK_PERCENT_MAX)
-}
-
-pub(crate) fn id_text(id: &[u8]) -> String {
-    id.try_into().map(|bytes| to_text(u128::from_be_bytes(bytes))).unwrap_or_default()
 }
 
 /// Returns the name of an enum's value, such as "tcp".

@@ -56,16 +56,18 @@ pub(crate) fn of_node(node: &NodeSummary, ports: Option<&SwarmPorts>) -> Vec<Fin
         .collect()
 }
 
+/// Returns a problem that links to the page of a node. `part` is the end of its id.
+fn finding(node: &NodeSummary, part: &str, tone: Tone, title: String) -> Finding {
+    Finding::new(format!("node/{}{part}", node.id), tone, title, url("nodes", &node.id))
+}
+
 fn of_history(node: &NodeSummary) -> Option<Finding> {
     let hours = Some(node.entry.history_hours).filter(|hours| *hours > 0)?;
     let title = format!("Node {} keeps less than three days of logs", node.name());
     let reason = format!("its history has room for about {}", duration(u64::from(hours) * 3_600_000));
     let advice = "`skep system df -v` on it names the services that log most; let them log less, or raise `history-size` in \
                   /etc/skep/daemon.yaml and run `systemctl restart skep`";
-    Some(
-        Finding::new(format!("node/{}/history", node.id), Tone::Warning, title, url("nodes", &node.id))
-            .because(&reason, advice),
-    )
+    Some(finding(node, "/history", Tone::Warning, title).because(&reason, advice))
 }
 
 /// Returns the addresses and ports of a swarm, unless their rules are too long for an advice.
@@ -81,7 +83,7 @@ pub(super) fn swarm_ports(nodes: &[NodeSummary], cluster: Option<&pb::Cluster>) 
 fn of_address(node: &NodeSummary) -> Option<Finding> {
     let address = Some(&node.entry.lost_address).filter(|address| !address.is_empty())?;
     let title = format!("Node {} no longer has its address", node.name());
-    let problem = Finding::new(format!("node/{}/network", node.id), Tone::Bad, title, url("nodes", &node.id));
+    let problem = finding(node, "/network", Tone::Bad, title);
     Some(
         problem
             .because(&format!("it advertises {address}, but no interface of its machine has this address"), LOST_CURE),
@@ -104,7 +106,7 @@ fn of_paths(node: &NodeSummary, swarm: Option<&SwarmPorts>) -> Option<Finding> {
         ),
     };
     let title = format!("The other nodes cannot reach node {}", node.name());
-    let problem = Finding::new(format!("node/{}/network", node.id), Tone::Bad, title, url("nodes", &node.id));
+    let problem = finding(node, "/network", Tone::Bad, title);
     let rules = swarm.map(|ports| format!("; with ufw, run this as root on each node: `{}`", ports.for_ufw()));
     let advice = format!(
         "open or forward all ports of the swarm in each firewall and NAT, or join the nodes through a VPN; \
@@ -122,7 +124,7 @@ fn of_firewall(node: &NodeSummary) -> Option<Finding> {
         "run `ufw allow {list}/tcp` there, or for ufw and firewalld `skep node add --firewall` with this machine; a rule \
          for only your balancer or tunnel is enough"
     );
-    let problem = Finding::new(format!("node/{}/firewall", node.id), Tone::Bad, title, url("nodes", &node.id));
+    let problem = finding(node, "/firewall", Tone::Bad, title);
     Some(problem.because(&format!("its firewall has no rule for TCP port {}", ports.join(" or ")), &advice))
 }
 
@@ -137,16 +139,13 @@ fn of_memory(node: &NodeSummary) -> Option<Finding> {
         size(total)
     );
     let advice = "`skep stats` on that node shows what its containers use; give them limits, move some, or add memory";
-    Some(
-        Finding::new(format!("node/{}/memory", node.id), Tone::Warning, title, url("nodes", &node.id))
-            .because(&reason, advice),
-    )
+    Some(finding(node, "/memory", Tone::Warning, title).because(&reason, advice))
 }
 
 fn of_copy(node: &NodeSummary) -> Option<Finding> {
     let copy = Some(&node.entry.copy_address).filter(|address| !address.is_empty())?;
     let title = format!("Two machines run as node {}", node.name());
-    let problem = Finding::new(format!("node/{}/copy", node.id), Tone::Warning, title, url("nodes", &node.id));
+    let problem = finding(node, "/copy", Tone::Warning, title);
     Some(problem.because(&copy_reason(&node.status.address, copy), COPY_CURE))
 }
 
@@ -163,14 +162,7 @@ fn of_data_disk(node: &NodeSummary, disk: &pb::DataDisk) -> Option<Finding> {
 
 fn of_machine(node: &NodeSummary) -> Option<Finding> {
     let state = node.state();
-    let problem = |part: &str, tone, what: &str| {
-        Finding::new(
-            format!("node/{}{part}", node.id),
-            tone,
-            format!("Node {} {what}", node.name()),
-            url("nodes", &node.id),
-        )
-    };
+    let problem = |part, tone, what: &str| finding(node, part, tone, format!("Node {} {what}", node.name()));
     let prune = "free space on the node; `skep system df` there shows what uses it";
     if node.status.state() != NodeState::Ready {
         let age = duration(now_ms().saturating_sub(node.status.since));
