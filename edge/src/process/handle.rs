@@ -20,9 +20,7 @@ use tokio::task::JoinSet;
 use super::generation::EdgeGeneration;
 use super::ports;
 use super::wire::{EdgeCommand, StoppedTasks, WireMessage, WorkerSetup, WorkerStatus};
-use crate::{
-    AccessQuery, AccessRecord, EdgeConfig, EdgeCounters, EdgeError, EdgeOptions, NotedRecord, OpenRequests, RouteCounts,
-};
+use crate::{AccessQuery, EdgeConfig, EdgeCounters, EdgeError, EdgeOptions, NotedRecord, OpenRequests, RouteCounts};
 
 /// The folder of the sockets in the run directory.
 const FOLDER: &str = "edge";
@@ -148,14 +146,6 @@ impl Edge {
     }
 
     /// Returns recent requests, the oldest first.
-    ///
-    /// # Errors
-    /// If the process does not answer.
-    pub async fn access_log(&self, query: AccessQuery) -> Result<Vec<AccessRecord>, EdgeError> {
-        Ok(self.noted_log(query).await?.into_iter().map(|it| it.record).collect())
-    }
-
-    /// Does the same as [`Self::access_log`], with further facts.
     ///
     /// # Errors
     /// If the process does not answer.

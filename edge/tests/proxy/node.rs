@@ -134,9 +134,14 @@ impl TestNode {
         self.apply().await;
     }
 
+    /// Returns the selected records of the access log.
+    pub(crate) async fn records(&self, query: AccessQuery) -> Vec<AccessRecord> {
+        self.edge.noted_log(query).await.unwrap().into_iter().map(|it| it.record).collect()
+    }
+
     /// Waits until the access log has a number of records.
     pub(crate) async fn log(&self, count: usize) -> Vec<AccessRecord> {
-        let read = async || self.edge.access_log(AccessQuery::default()).await.unwrap();
+        let read = async || self.records(AccessQuery::default()).await;
         crate::until(async || read().await.len() >= count).await;
         read().await
     }

@@ -85,7 +85,7 @@ async fn access_log_selects_records_and_leaves_out_queries() {
         AccessQuery { host: Some("*.other.test".into()), ..AccessQuery::default() },
         AccessQuery { services: Some(vec![String::new()]), ..AccessQuery::default() },
     ] {
-        assert_eq!(node.edge.access_log(query).await.unwrap(), all[1..]);
+        assert_eq!(node.records(query).await, all[1..]);
     }
 }
 
