@@ -15,7 +15,7 @@ pub(crate) enum FormatError {
         column: usize,
         /// Description of the error.
         #[source]
-        problem: SyntaxProblem,
+        problem: TemplateProblem,
     },
     /// The template has valid syntax, but its evaluation failed.
     #[error("evaluate <{at}> of the template at {line}:{column}")]
@@ -28,7 +28,7 @@ pub(crate) enum FormatError {
         column: usize,
         /// Reason for the failure.
         #[source]
-        problem: ValueProblem,
+        problem: TemplateProblem,
     },
     /// A size is not a number with a known unit, or does not fit in 63 bits.
     #[error(
@@ -86,125 +86,7 @@ pub(crate) enum FormatError {
     },
 }
 
-/// A syntax error in a template.
+/// The reason why a template cannot be read or evaluated.
 #[derive(Debug, thiserror::Error, PartialEq)]
-pub(crate) enum SyntaxProblem {
-    /// `{{` has no `}}`.
-    #[error("the action is not closed with }}}}")]
-    OpenAction,
-    /// `{{/*` has no `*/}}`.
-    #[error("the comment is not closed with */}}}}")]
-    OpenComment,
-    /// A closing quotation mark is missing.
-    #[error("the quoted text is not closed")]
-    OpenQuote,
-    /// A backslash in quoted text is followed by an unknown character.
-    #[error("unknown escape in the quoted text")]
-    BadEscape,
-    /// A word begins with a digit but is not a number.
-    #[error("{0:?} is not a number")]
-    BadNumber(String),
-    /// The template contains a word or symbol that is not allowed at this position.
-    #[error("unexpected {found}, expected {wanted}")]
-    Unexpected {
-        /// The unexpected word or symbol.
-        found: String,
-        /// Description of the words or symbols that are allowed at this position.
-        wanted: &'static str,
-    },
-    /// The template calls a function that does not exist.
-    #[error("function {name:?} is not defined; the functions are {known}")]
-    UnknownFunction {
-        /// Name of the function in the template.
-        name: String,
-        /// Names of all functions, separated by commas.
-        known: String,
-    },
-    /// A variable is undeclared or out of scope.
-    #[error("variable {0} is not defined")]
-    UnknownVariable(String),
-    /// A control structure has no `{{end}}`.
-    #[error("{{{{{0}}}}} has no {{{{end}}}}")]
-    NoEnd(&'static str),
-    /// `break` or `continue` is outside of a loop.
-    #[error("{{{{{0}}}}} is outside of {{{{range}}}}")]
-    OutsideRange(&'static str),
-    /// The template uses an unsupported feature of Go's template language.
-    #[error("{{{{{0}}}}} is not supported: write its text directly at this place")]
-    Unsupported(String),
-    /// Blocks and parentheses are nested too deeply.
-    #[error("blocks and parentheses are nested more than {0} levels deep")]
-    TooDeep(usize),
-}
-
-/// The reason why the evaluation of a template failed.
-#[derive(Debug, thiserror::Error, PartialEq)]
-pub(crate) enum ValueProblem {
-    /// The template uses a field that the object does not have.
-    #[error("can't evaluate field {field}; the fields here are {known}")]
-    NoField {
-        /// Field name in the template.
-        field: String,
-        /// Names of the fields that the object has.
-        known: String,
-    },
-    /// The value is not an object, so it has no fields.
-    #[error("can't evaluate field {field} of {kind}")]
-    NotAnObject {
-        /// Field name in the template.
-        field: String,
-        /// Kind of the value.
-        kind: &'static str,
-    },
-    /// An argument follows a value that is not a function.
-    #[error("it takes no argument")]
-    NotCallable,
-    /// A function got too few or too many arguments.
-    #[error("{function} takes {wanted} arguments, not {got}")]
-    ArgumentCount {
-        /// Name of the function.
-        function: &'static str,
-        /// Expected number of arguments, as text for the error message.
-        wanted: &'static str,
-        /// Number of arguments that the function got.
-        got: usize,
-    },
-    /// A function got an argument of the wrong kind.
-    #[error("{function} takes {wanted}, not {got}")]
-    ArgumentKind {
-        /// Name of the function.
-        function: &'static str,
-        /// Kind of argument that the function needs.
-        wanted: &'static str,
-        /// Kind of argument that the function got.
-        got: &'static str,
-    },
-    /// An index is outside of a list or string.
-    #[error("index {index} is out of range for {length} elements")]
-    OutOfRange {
-        /// Index in the template.
-        index: String,
-        /// Length of the list or string.
-        length: usize,
-    },
-    /// Two values cannot be compared.
-    #[error("can't compare {left} with {right}")]
-    Incomparable {
-        /// Kind of the left value.
-        left: &'static str,
-        /// Kind of the right value.
-        right: &'static str,
-    },
-    /// `range` got a value that is neither a list nor an object.
-    #[error("range can't iterate over {0}")]
-    NotIterable(&'static str),
-    /// A width or length in the template is too large, probably because of a typing error.
-    #[error("{0} is more than the maximum width of {max} characters", max = super::template::MAX_WIDTH)]
-    TooWide(String),
-    /// The output of a template is too long, for example because of nested loops.
-    #[error("the text grows beyond {0} bytes")]
-    TooLong(usize),
-    /// A template runs too long, for example because of nested loops.
-    #[error("the template takes more than {0} steps")]
-    TooManySteps(usize),
-}
+#[error("{0}")]
+pub(crate) struct TemplateProblem(pub(crate) String);

@@ -8,7 +8,7 @@ use super::eval::evaluate;
 use super::lexer::lex;
 use super::parser::parse;
 use super::tree::{Span, TemplateNode};
-use crate::format::error::FormatError;
+use crate::format::error::{FormatError, TemplateProblem};
 
 /// The input of a template: one row of a listing.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -65,7 +65,7 @@ impl OutputTemplate {
     fn compile(source: &str, expand: bool) -> Result<Self, FormatError> {
         let nodes = lex(source, expand).and_then(|lexemes| parse(&lexemes, source.len())).map_err(|fault| {
             let (line, column) = place(source, fault.span.start);
-            FormatError::ReadTemplate { line, column, problem: fault.problem }
+            FormatError::ReadTemplate { line, column, problem: TemplateProblem(fault.problem) }
         })?;
         Ok(Self { source: source.to_owned(), nodes })
     }
@@ -77,7 +77,7 @@ impl OutputTemplate {
     pub(crate) fn render(&self, row: &Row) -> Result<String, FormatError> {
         evaluate(&self.nodes, row).map_err(|fault| {
             let (line, column) = place(&self.source, fault.span.start);
-            FormatError::Evaluate { at: self.quote(fault.span), line, column, problem: fault.problem }
+            FormatError::Evaluate { at: self.quote(fault.span), line, column, problem: TemplateProblem(fault.problem) }
         })
     }
 

@@ -11,9 +11,8 @@ use super::tree::{
     TemplateOperand,
 };
 use super::value::{display, kind, truth};
-use crate::format::error::ValueProblem;
 
-type EvalResult<T> = Result<T, LocatedProblem<ValueProblem>>;
+type EvalResult<T> = Result<T, LocatedProblem>;
 type SharedValue<'v> = Cow<'v, Value>;
 
 /// Maximum output length for one row, in bytes. A template that exceeds the limit fails. Even an
@@ -68,12 +67,15 @@ impl<'v> Evaluator<'v> {
 
     fn step(&mut self) -> EvalResult<()> {
         self.steps += 1;
-        if self.steps > MAX_STEPS { fault(Span::default(), ValueProblem::TooManySteps(MAX_STEPS)) } else { Ok(()) }
+        if self.steps > MAX_STEPS {
+            return fault(Span::default(), format!("the template takes more than {MAX_STEPS} steps"));
+        }
+        Ok(())
     }
 
     fn print(&mut self, text: &str) -> EvalResult<EvalFlow> {
         if self.out.len() + text.len() > MAX_OUTPUT {
-            return fault(Span::default(), ValueProblem::TooLong(MAX_OUTPUT));
+            return fault(Span::default(), format!("the text grows beyond {MAX_OUTPUT} bytes"));
         }
         self.out.push_str(text);
         Ok(EvalFlow::Next)
@@ -111,7 +113,7 @@ impl<'v> Evaluator<'v> {
     ) -> EvalResult<EvalFlow> {
         let Some(pairs) = elements(value) else {
             let span = branch.pipeline.commands.first().map(command_span).unwrap_or_default();
-            return fault(span, ValueProblem::NotIterable(kind(value)));
+            return fault(span, format!("range can't iterate over {}", kind(value)));
         };
         if pairs.is_empty() {
             return self.nodes(&branch.otherwise, dot);
@@ -210,7 +212,7 @@ impl<'v> Evaluator<'v> {
             last = Some(value);
         }
         let function = if stop_at { "or" } else { "and" };
-        let missing = ValueProblem::ArgumentCount { function, wanted: "at least 1", got: 0 };
+        let missing = format!("{function} takes at least 1 arguments, not 0");
         piped.or(last).ok_or(LocatedProblem { span: command_span(command), problem: missing })
     }
 
@@ -231,7 +233,7 @@ impl<'v> Evaluator<'v> {
                 Ok(Cow::Owned(found.unwrap_or_else(|| Value::String(String::new()))))
             }
             (Value::Null, [key]) if callable && key.is_string() => Ok(Cow::Owned(Value::String(String::new()))),
-            _ => fault(first.span, ValueProblem::NotCallable),
+            _ => fault(first.span, "it takes no argument".to_owned()),
         }
     }
 
@@ -258,19 +260,18 @@ impl<'v> Evaluator<'v> {
         found.map_or(Cow::Owned(Value::Null), |(_, value)| value.clone())
     }
 
-    fn field(&self, value: SharedValue<'v>, name: &str) -> Result<SharedValue<'v>, ValueProblem> {
-        let field = name.to_owned();
+    fn field(&self, value: SharedValue<'v>, name: &str) -> Result<SharedValue<'v>, String> {
         let found = match &value {
             Cow::Borrowed(Value::Object(fields)) => fields.get(name).map(Cow::Borrowed),
             Cow::Owned(Value::Object(fields)) => fields.get(name).cloned().map(Cow::Owned),
-            other => return Err(ValueProblem::NotAnObject { field, kind: kind(other) }),
+            other => return Err(format!("can't evaluate field {name} of {}", kind(other))),
         };
         if let Some(found) = found.or_else(|| self.lookup(&value, name)) {
             return Ok(found);
         }
         match value.as_object() {
             Some(fields) if self.is_row(&value) || is_record(fields) => {
-                Err(ValueProblem::NoField { field, known: self.names(&value, fields) })
+                Err(format!("can't evaluate field {name}; the fields here are {}", self.names(&value, fields)))
             }
             _ => Ok(Cow::Owned(Value::Null)),
         }
@@ -302,7 +303,7 @@ fn is_record(fields: &Map<String, Value>) -> bool {
     !fields.is_empty() && fields.keys().all(|key| key.starts_with(char::is_uppercase))
 }
 
-fn fault<T>(span: Span, problem: ValueProblem) -> EvalResult<T> {
+fn fault<T>(span: Span, problem: String) -> EvalResult<T> {
     Err(LocatedProblem { span, problem })
 }
 

@@ -3,13 +3,13 @@
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
+use std::fmt::Display;
 
 use serde_json::Value;
 use skep_common::terminal::escape_line;
 
 use super::printf;
 use super::value::{display, equal, kind, order, truth};
-use crate::format::error::ValueProblem;
 
 /// Names of all functions in alphabetical order. They are listed in the error message for an
 /// unknown function.
@@ -20,10 +20,10 @@ pub(super) const NAMES: [&str; 23] = [
 
 /// Maximum value of a width or length argument, in characters. No terminal is this wide, so a
 /// larger number is probably a typo. The template then fails instead of allocating a lot of memory.
-pub(crate) const MAX_WIDTH: usize = 10_000;
+const MAX_WIDTH: usize = 10_000;
 
 type CallArguments<'a, 'v> = &'a [Cow<'v, Value>];
-type CallResult = Result<Value, ValueProblem>;
+type CallResult = Result<Value, String>;
 
 /// Calls one of the functions in [`NAMES`].
 ///
@@ -55,11 +55,11 @@ pub(super) fn call(name: &'static str, arguments: CallArguments<'_, '_>) -> Call
 /// Reads a width argument and checks that it is at most [`MAX_WIDTH`].
 ///
 /// # Errors
-/// [`ValueProblem::TooWide`] if the width exceeds the limit, or if the text is not a number.
-pub(super) fn check_width(text: &str) -> Result<usize, ValueProblem> {
+/// If the width exceeds the limit, or if the text is not a number.
+pub(super) fn check_width(text: &str) -> Result<usize, String> {
     match text.parse::<usize>() {
         Ok(width) if width <= MAX_WIDTH => Ok(width),
-        _ => Err(ValueProblem::TooWide(text.to_owned())),
+        _ => Err(format!("{text} is more than the maximum width of {MAX_WIDTH} characters")),
     }
 }
 
@@ -69,15 +69,15 @@ struct FunctionCall<'a, 'v> {
 }
 
 impl FunctionCall<'_, '_> {
-    fn count(&self, wanted: &'static str) -> ValueProblem {
-        ValueProblem::ArgumentCount { function: self.name, wanted, got: self.arguments.len() }
+    fn count(&self, wanted: &'static str) -> String {
+        format!("{} takes {wanted} arguments, not {}", self.name, self.arguments.len())
     }
 
-    fn wrong(&self, wanted: &'static str, got: &Value) -> ValueProblem {
-        ValueProblem::ArgumentKind { function: self.name, wanted, got: kind(got) }
+    fn wrong(&self, wanted: &'static str, got: &Value) -> String {
+        format!("{} takes {wanted}, not {}", self.name, kind(got))
     }
 
-    fn only(&self) -> Result<&Value, ValueProblem> {
+    fn only(&self) -> Result<&Value, String> {
         match self.arguments {
             [only] => Ok(only),
             _ => Err(self.count("1")),
@@ -86,7 +86,7 @@ impl FunctionCall<'_, '_> {
 
     /// Returns the string argument at `position`. Fails if the number of arguments differs from the
     /// expected count, which is given in `of`.
-    fn text(&self, position: usize, of: usize) -> Result<&str, ValueProblem> {
+    fn text(&self, position: usize, of: usize) -> Result<&str, String> {
         let wanted = ["0", "1", "2", "3"];
         match self.arguments.get(position) {
             Some(value) if self.arguments.len() == of => value.as_str().ok_or_else(|| self.wrong("a text", value)),
@@ -94,7 +94,7 @@ impl FunctionCall<'_, '_> {
         }
     }
 
-    fn number(&self, position: usize, of: usize) -> Result<usize, ValueProblem> {
+    fn number(&self, position: usize, of: usize) -> Result<usize, String> {
         match self.arguments.get(position) {
             Some(value) if self.arguments.len() == of => match value.as_i64() {
                 Some(number) => check_width(&number.max(0).to_string()),
@@ -170,7 +170,7 @@ impl FunctionCall<'_, '_> {
 
     /// Returns the start index and the end index for the function `slice`. They satisfy start <=
     /// end <= length.
-    fn bounds(&self, bounds: CallArguments<'_, '_>, length: usize) -> Result<(usize, usize), ValueProblem> {
+    fn bounds(&self, bounds: CallArguments<'_, '_>, length: usize) -> Result<(usize, usize), String> {
         let bound = |position: usize, default: usize| match bounds.get(position) {
             None => Ok(default),
             Some(value) if value.is_number() => within(value, length),
@@ -178,7 +178,7 @@ impl FunctionCall<'_, '_> {
         };
         let (from, to) = (bound(0, 0)?, bound(1, length)?);
         if from > to {
-            return Err(ValueProblem::OutOfRange { index: format!("{from}:{to}"), length });
+            return Err(out_of_range(format!("{from}:{to}"), length));
         }
         Ok((from, to))
     }
@@ -233,15 +233,19 @@ fn equals_any(first: &Value, others: CallArguments<'_, '_>) -> CallResult {
     Ok(Value::Bool(false))
 }
 
-fn element<'a>(items: &'a [Value], key: &Value) -> Result<&'a Value, ValueProblem> {
+fn element<'a>(items: &'a [Value], key: &Value) -> Result<&'a Value, String> {
     let found = key.as_u64().and_then(|index| usize::try_from(index).ok()).and_then(|index| items.get(index));
-    found.ok_or_else(|| ValueProblem::OutOfRange { index: key.to_string(), length: items.len() })
+    found.ok_or_else(|| out_of_range(key, items.len()))
 }
 
 /// Converts an argument of `slice` to an index. The index must not be greater than `length`.
-fn within(value: &Value, length: usize) -> Result<usize, ValueProblem> {
+fn within(value: &Value, length: usize) -> Result<usize, String> {
     let bound = value.as_u64().and_then(|index| usize::try_from(index).ok()).filter(|index| *index <= length);
-    bound.ok_or_else(|| ValueProblem::OutOfRange { index: value.to_string(), length })
+    bound.ok_or_else(|| out_of_range(value, length))
+}
+
+fn out_of_range(index: impl Display, length: usize) -> String {
+    format!("index {index} is out of range for {length} elements")
 }
 
 /// Capitalizes each word. As in Go, only letters, digits and `_` are part of a word. So `it's`

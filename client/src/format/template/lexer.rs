@@ -3,7 +3,9 @@
 use serde_json::{Number, Value};
 
 use super::tree::{LocatedProblem, Span};
-use crate::format::error::SyntaxProblem;
+
+const OPEN_COMMENT: &str = "the comment is not closed with */}}";
+const OPEN_QUOTE: &str = "the quoted text is not closed";
 
 /// A token of the template.
 #[derive(Debug, Clone, PartialEq)]
@@ -41,7 +43,7 @@ pub(super) struct Lexeme {
 
 /// Splits `source` into tokens. If `expand` is set, `\t` and `\n` outside of `{{ }}` become a tab
 /// and a line break.
-pub(super) fn lex(source: &str, expand: bool) -> Result<Vec<Lexeme>, LocatedProblem<SyntaxProblem>> {
+pub(super) fn lex(source: &str, expand: bool) -> Result<Vec<Lexeme>, LocatedProblem> {
     let mut lexer = Lexer { source, at: 0, expand, lexemes: Vec::new() };
     let mut trim = false;
     while lexer.at < source.len() {
@@ -62,8 +64,8 @@ impl<'a> Lexer<'a> {
         &self.source[self.at..]
     }
 
-    fn fault<T>(&self, start: usize, problem: SyntaxProblem) -> Result<T, LocatedProblem<SyntaxProblem>> {
-        Err(LocatedProblem { span: Span { start, end: self.at }, problem })
+    fn fault<T>(&self, start: usize, problem: &str) -> Result<T, LocatedProblem> {
+        Err(LocatedProblem { span: Span { start, end: self.at }, problem: problem.to_owned() })
     }
 
     fn push(&mut self, start: usize, is_adjacent: bool, token: Token) {
@@ -73,7 +75,7 @@ impl<'a> Lexer<'a> {
     /// Reads the plain text up to the next `{{ }}` action, and then reads the action. Returns true
     /// if the action ends with ` -}}`. In that case, the caller must remove the spaces after the
     /// action.
-    fn text_and_action(&mut self, trim_start: bool) -> Result<bool, LocatedProblem<SyntaxProblem>> {
+    fn text_and_action(&mut self, trim_start: bool) -> Result<bool, LocatedProblem> {
         let start = self.at;
         let length = self.rest().find("{{");
         let text = &self.rest()[..length.unwrap_or(self.rest().len())];
@@ -104,18 +106,18 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    fn comment(&mut self, open: usize) -> Result<bool, LocatedProblem<SyntaxProblem>> {
+    fn comment(&mut self, open: usize) -> Result<bool, LocatedProblem> {
         let Some(end) = self.rest().find("*/") else {
-            return self.fault(open, SyntaxProblem::OpenComment);
+            return self.fault(open, OPEN_COMMENT);
         };
         self.at += end + 2;
         match self.close() {
             Some(trim) => Ok(trim),
-            None => self.fault(open, SyntaxProblem::OpenComment),
+            None => self.fault(open, OPEN_COMMENT),
         }
     }
 
-    fn action(&mut self, open: usize) -> Result<bool, LocatedProblem<SyntaxProblem>> {
+    fn action(&mut self, open: usize) -> Result<bool, LocatedProblem> {
         self.push(open, false, Token::Open);
         loop {
             let before = self.at;
@@ -125,7 +127,7 @@ impl<'a> Lexer<'a> {
             }
             self.at += self.rest().len() - self.rest().trim_start().len();
             if self.rest().is_empty() {
-                return self.fault(open, SyntaxProblem::OpenAction);
+                return self.fault(open, "the action is not closed with }}");
             }
             let start = self.at;
             let token = self.token()?;
@@ -146,7 +148,7 @@ impl<'a> Lexer<'a> {
         Some(trim)
     }
 
-    fn token(&mut self) -> Result<Token, LocatedProblem<SyntaxProblem>> {
+    fn token(&mut self) -> Result<Token, LocatedProblem> {
         let mut chars = self.rest().chars();
         let first = chars.next().unwrap_or_default();
         let second = chars.next().unwrap_or_default();
@@ -163,7 +165,7 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    fn sign(&mut self) -> Result<Token, LocatedProblem<SyntaxProblem>> {
+    fn sign(&mut self) -> Result<Token, LocatedProblem> {
         for sign in ["|", "(", ")", ",", ":=", "="] {
             if self.rest().starts_with(sign) {
                 self.at += sign.len();
@@ -171,7 +173,7 @@ impl<'a> Lexer<'a> {
             }
         }
         let found = self.rest().chars().next().map(|sign| format!("{sign:?}")).unwrap_or_default();
-        self.fault(self.at, SyntaxProblem::Unexpected { found, wanted: "a value, a function or }}" })
+        self.fault(self.at, &format!("unexpected {found}, expected a value, a function or }}}}"))
     }
 
     fn name(&mut self) -> &'a str {
@@ -204,18 +206,18 @@ impl<'a> Lexer<'a> {
         Token::Variable(name, self.path())
     }
 
-    fn number(&mut self) -> Result<Token, LocatedProblem<SyntaxProblem>> {
+    fn number(&mut self) -> Result<Token, LocatedProblem> {
         let start = self.at;
         let rest = self.rest();
         let text = &rest[..number_length(rest)];
         self.at += text.len();
         match parse_number(text) {
             Some(number) => Ok(Token::Literal(Value::Number(number))),
-            None => self.fault(start, SyntaxProblem::BadNumber(text.to_owned())),
+            None => self.fault(start, &not_a_number(text)),
         }
     }
 
-    fn raw(&mut self) -> Result<Token, LocatedProblem<SyntaxProblem>> {
+    fn raw(&mut self) -> Result<Token, LocatedProblem> {
         let start = self.at;
         match self.rest()[1..].find('`') {
             Some(length) => {
@@ -223,12 +225,12 @@ impl<'a> Lexer<'a> {
                 self.at += length + 2;
                 Ok(Token::Literal(Value::String(text)))
             }
-            None => self.fault(start, SyntaxProblem::OpenQuote),
+            None => self.fault(start, OPEN_QUOTE),
         }
     }
 
     /// Reads `"text"` or `'c'`. As in Go, the value of `'c'` is the character's Unicode code point.
-    fn quoted(&mut self, quote: char) -> Result<Token, LocatedProblem<SyntaxProblem>> {
+    fn quoted(&mut self, quote: char) -> Result<Token, LocatedProblem> {
         let start = self.at;
         let mut text = String::new();
         let mut chars = self.rest()[1..].char_indices();
@@ -240,24 +242,28 @@ impl<'a> Lexer<'a> {
             let escaped = if letter == '\\' { chars.next().and_then(|(_, code)| unescape(code)) } else { Some(letter) };
             match escaped {
                 Some(plain) => text.push(plain),
-                None => return self.fault(start, SyntaxProblem::BadEscape),
+                None => return self.fault(start, "unknown escape in the quoted text"),
             }
         }
-        self.fault(start, SyntaxProblem::OpenQuote)
+        self.fault(start, OPEN_QUOTE)
     }
 
-    fn unquoted(&self, start: usize, quote: char, text: String) -> Result<Token, LocatedProblem<SyntaxProblem>> {
+    fn unquoted(&self, start: usize, quote: char, text: String) -> Result<Token, LocatedProblem> {
         let mut chars = text.chars();
         match (quote, chars.next(), chars.next()) {
             ('"', ..) => Ok(Token::Literal(Value::String(text))),
             (_, Some(only), None) => Ok(Token::Literal(Value::from(u32::from(only)))),
-            _ => self.fault(start, SyntaxProblem::BadNumber(format!("'{text}'"))),
+            _ => self.fault(start, &not_a_number(&format!("'{text}'"))),
         }
     }
 }
 
 fn opens_with_trim(after: &str) -> bool {
     after.strip_prefix('-').is_some_and(|rest| rest.starts_with(char::is_whitespace))
+}
+
+fn not_a_number(text: &str) -> String {
+    format!("{text:?} is not a number")
 }
 
 fn is_name(letter: char) -> bool {

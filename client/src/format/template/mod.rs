@@ -37,6 +37,5 @@ mod tree;
 mod value;
 
 pub(crate) use compiled::{OutputTemplate, Row};
-pub(crate) use functions::MAX_WIDTH;
 pub(crate) use tree::{BranchKind, OperandKind, Pipeline, TemplateNode};
 pub(crate) use value::display;

@@ -8,9 +8,8 @@ use super::tree::{
     BranchKind, LocatedProblem, OperandKind, Pipeline, Span, TemplateBranch, TemplateCommand, TemplateNode,
     TemplateOperand,
 };
-use crate::format::error::SyntaxProblem;
 
-type ParseResult<T> = Result<T, LocatedProblem<SyntaxProblem>>;
+type ParseResult<T> = Result<T, LocatedProblem>;
 
 /// Maximum nesting depth of blocks and parentheses. A deeper template is rejected, so that it
 /// cannot overflow the stack. Real templates have only a few levels.
@@ -69,12 +68,12 @@ impl<'a> Parser<'a> {
         self.lexemes.get(self.next).map_or(Span { start: self.length, end: self.length }, |lexeme| lexeme.span)
     }
 
-    fn fault<T>(&self, problem: SyntaxProblem) -> ParseResult<T> {
+    fn fault<T>(&self, problem: String) -> ParseResult<T> {
         Err(LocatedProblem { span: self.here(), problem })
     }
 
     fn unexpected<T>(&self, found: String, wanted: &'static str) -> ParseResult<T> {
-        self.fault(SyntaxProblem::Unexpected { found, wanted })
+        self.fault(format!("unexpected {found}, expected {wanted}"))
     }
 
     fn unexpected_next<T>(&self, wanted: &'static str) -> ParseResult<T> {
@@ -95,7 +94,10 @@ impl<'a> Parser<'a> {
 
     fn enter(&mut self) -> ParseResult<()> {
         self.depth += 1;
-        if self.depth > MAX_DEPTH { self.fault(SyntaxProblem::TooDeep(MAX_DEPTH)) } else { Ok(()) }
+        if self.depth > MAX_DEPTH {
+            return self.fault(format!("blocks and parentheses are nested more than {MAX_DEPTH} levels deep"));
+        }
+        Ok(())
     }
 
     /// Parses syntax tree nodes until the end of the source, `{{end}}` or `{{else`.
@@ -131,7 +133,9 @@ impl<'a> Parser<'a> {
             Some("range") => self.branch(BranchKind::Range, "range"),
             Some("break") => self.jump(TemplateNode::Break, "break"),
             Some("continue") => self.jump(TemplateNode::Continue, "continue"),
-            Some(word @ ("define" | "template" | "block")) => self.fault(SyntaxProblem::Unsupported(word.to_owned())),
+            Some(word @ ("define" | "template" | "block")) => {
+                self.fault(format!("{} is not supported: write its text directly at this place", in_braces(word)))
+            }
             _ => {
                 let pipeline = self.pipeline(1)?;
                 self.expect_close()?;
@@ -142,7 +146,7 @@ impl<'a> Parser<'a> {
 
     fn jump(&mut self, node: TemplateNode, word: &'static str) -> ParseResult<TemplateNode> {
         if self.loops == 0 {
-            return self.fault(SyntaxProblem::OutsideRange(word));
+            return self.fault(in_braces(word) + " is outside of {{range}}");
         }
         self.next += 1;
         self.expect_close()?;
@@ -162,7 +166,7 @@ impl<'a> Parser<'a> {
         let otherwise = match stop {
             Stop::End => Vec::new(),
             Stop::Else => self.otherwise(kind)?,
-            Stop::Source => return Err(LocatedProblem { span: opening, problem: SyntaxProblem::NoEnd(word) }),
+            Stop::Source => return Err(LocatedProblem { span: opening, problem: in_braces(word) + " has no {{end}}" }),
         };
         self.variables.truncate(known);
         self.depth -= 1;
@@ -189,7 +193,7 @@ impl<'a> Parser<'a> {
                 self.expect_close()?;
                 match self.nodes()? {
                     (nodes, Stop::End) => Ok(nodes),
-                    (_, Stop::Source) => self.fault(SyntaxProblem::NoEnd("else")),
+                    (_, Stop::Source) => self.fault("{{else}} has no {{end}}".to_owned()),
                     (_, Stop::Else) => self.unexpected("a second {{else}}".to_owned(), "{{end}}"),
                 }
             }
@@ -252,7 +256,7 @@ impl<'a> Parser<'a> {
     }
 
     fn operand(&mut self) -> ParseResult<TemplateOperand> {
-        let mut span = self.here();
+        let span = self.here();
         let kind = match self.peek() {
             Some(Token::Literal(value)) => OperandKind::Literal(value.clone()),
             Some(Token::Path(names)) => OperandKind::Field(names.clone()),
@@ -265,7 +269,6 @@ impl<'a> Parser<'a> {
             _ => return self.unexpected_next("a value or a function"),
         };
         self.next += 1;
-        span.end = span.end.max(span.start);
         Ok(TemplateOperand { span, kind })
     }
 
@@ -300,13 +303,14 @@ impl<'a> Parser<'a> {
         match functions::NAMES.iter().find(|name| **name == word) {
             Some(name) => Ok(OperandKind::Function(name)),
             None => {
-                self.fault(SyntaxProblem::UnknownFunction { name: word.to_owned(), known: functions::NAMES.join(", ") })
+                let known = functions::NAMES.join(", ");
+                self.fault(format!("function {word:?} is not defined; the functions are {known}"))
             }
         }
     }
 
     fn known(&self, name: &String) -> ParseResult<()> {
-        if self.variables.contains(name) { Ok(()) } else { self.fault(SyntaxProblem::UnknownVariable(name.clone())) }
+        if self.variables.contains(name) { Ok(()) } else { self.fault(format!("variable {name} is not defined")) }
     }
 }
 
@@ -321,4 +325,9 @@ fn describe(token: &Token) -> String {
         Token::Literal(value) => value.to_string(),
         Token::Sign(sign) => (*sign).to_owned(),
     }
+}
+
+/// Returns a keyword as a template has it, such as `{{if}}`.
+fn in_braces(word: &str) -> String {
+    ["{{", word, "}}"].concat()
 }

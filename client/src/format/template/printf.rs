@@ -9,9 +9,8 @@ use std::str::Chars;
 
 use serde_json::Value;
 
-use super::functions::{MAX_WIDTH, check_width};
+use super::functions::check_width;
 use super::value::verbose;
-use crate::format::error::ValueProblem;
 
 /// The flags, width and precision between `%` and the verb, as in `%-5.2f`.
 #[derive(Debug, Default)]
@@ -28,8 +27,8 @@ struct VerbFlags {
 /// Replaces the verbs in `pattern` by the arguments.
 ///
 /// # Errors
-/// [`ValueProblem::TooWide`] if a width or precision is larger than [`MAX_WIDTH`].
-pub(super) fn printf(pattern: &str, arguments: &[Cow<'_, Value>]) -> Result<String, ValueProblem> {
+/// If [`check_width`] refuses a width or precision, because it is too large.
+pub(super) fn printf(pattern: &str, arguments: &[Cow<'_, Value>]) -> Result<String, String> {
     let mut out = String::new();
     let mut rest = arguments.iter();
     let mut chars = pattern.chars().peekable();
@@ -75,7 +74,7 @@ pub(super) fn println(arguments: &[Cow<'_, Value>]) -> String {
 }
 
 impl VerbFlags {
-    fn read(chars: &mut Peekable<Chars<'_>>) -> Result<Self, ValueProblem> {
+    fn read(chars: &mut Peekable<Chars<'_>>) -> Result<Self, String> {
         let mut flags = Self::default();
         while let Some(flag) = chars.next_if(|letter| "-0+ #".contains(*letter)) {
             match flag {
@@ -97,11 +96,9 @@ impl VerbFlags {
         match (verb, value) {
             ('v', _) => self.text(&verbose(value)),
             ('s', Value::String(text)) => self.text(&self.cut(text)),
-            ('s', Value::Array(items)) => self.each(verb, items),
+            ('s' | 'q' | 'd', Value::Array(items)) => self.each(verb, items),
             ('q', Value::String(text)) => self.text(&quote(&self.cut(text))),
-            ('q', Value::Array(items)) => self.each(verb, items),
             ('d', Value::Number(number)) if !number.is_f64() => self.signed(&number.to_string()),
-            ('d', Value::Array(items)) => self.each(verb, items),
             ('x' | 'X', Value::String(text)) => self.text(&cased(verb, &hex::encode(text))),
             ('x' | 'X', Value::Number(number)) => match number.as_i64() {
                 Some(whole) => self.hexadecimal(verb, whole),
@@ -156,16 +153,12 @@ impl VerbFlags {
     }
 }
 
-fn read_number(chars: &mut Peekable<Chars<'_>>) -> Result<usize, ValueProblem> {
+fn read_number(chars: &mut Peekable<Chars<'_>>) -> Result<usize, String> {
     let mut digits = String::new();
     while let Some(digit) = chars.next_if(char::is_ascii_digit) {
         digits.push(digit);
     }
-    match digits.parse::<usize>() {
-        Ok(width) if width <= MAX_WIDTH => Ok(width),
-        _ if digits.is_empty() => Ok(0),
-        _ => check_width(&digits),
-    }
+    if digits.is_empty() { Ok(0) } else { check_width(&digits) }
 }
 
 fn mismatch(verb: char, value: &Value) -> String {

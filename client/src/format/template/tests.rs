@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::{OutputTemplate, Row};
-use crate::format::error::{FormatError, SyntaxProblem, ValueProblem};
+use crate::format::error::{FormatError, TemplateProblem};
 
 fn row() -> Row {
     let fields = json!({
@@ -195,7 +195,8 @@ fn error_for_a_missing_field_shows_the_existing_fields() {
         "evaluate <.None.A> of the template at 1:3: can't evaluate field A of an empty value"
     );
     let error = OutputTemplate::parse("{{.nope}}").unwrap().render(&Row::new(json!({"lower": 1}))).unwrap_err();
-    assert!(matches!(error, FormatError::Evaluate { problem: ValueProblem::NoField { .. }, .. }), "{error}");
+    let no_field = TemplateProblem("can't evaluate field nope; the fields here are lower".to_owned());
+    assert!(matches!(&error, FormatError::Evaluate { problem, .. } if *problem == no_field), "{error}");
     // Lookups such as `.Label` work only on the row itself, not on its nested objects.
     assert!(chain("{{with .Spec}}{{.Label \"foo\"}}{{end}}").contains("can't evaluate field Label"));
 }
@@ -255,7 +256,8 @@ fn syntax_error_in_a_template_is_reported_with_its_position() {
     for (source, text) in cases {
         assert_eq!(chain(source), text, "{source}");
     }
-    let unknown = SyntaxProblem::UnknownFunction { name: "uper".to_owned(), known: super::functions::NAMES.join(", ") };
+    let known = super::functions::NAMES.join(", ");
+    let unknown = TemplateProblem(format!("function \"uper\" is not defined; the functions are {known}"));
     assert_eq!(show("{{uper .Name}}"), Err(FormatError::ReadTemplate { line: 1, column: 3, problem: unknown }));
 }
 
@@ -265,7 +267,8 @@ fn nesting_depth_of_a_template_is_limited() {
     let blocks = "{{if true}}".repeat(5_000);
     for source in [parens, blocks] {
         let error = show(&source).unwrap_err();
-        assert!(matches!(error, FormatError::ReadTemplate { problem: SyntaxProblem::TooDeep(64), .. }), "{error}");
+        let too_deep = TemplateProblem("blocks and parentheses are nested more than 64 levels deep".to_owned());
+        assert!(matches!(&error, FormatError::ReadTemplate { problem, .. } if *problem == too_deep), "{error}");
     }
     assert_eq!(show(&format!("{}x{}", "{{if true}}".repeat(60), "{{end}}".repeat(60))).as_deref(), Ok("x"));
 }
@@ -275,7 +278,8 @@ fn template_fails_after_too_many_evaluation_steps() {
     let list: Value = (0..100).collect();
     let source = format!("{}{}", "{{range $.L}}".repeat(8), "{{end}}".repeat(8));
     let error = OutputTemplate::parse(&source).unwrap().render(&Row::new(json!({ "L": list }))).unwrap_err();
-    assert!(matches!(error, FormatError::Evaluate { problem: ValueProblem::TooManySteps(_), .. }), "{error}");
+    let too_many = TemplateProblem("the template takes more than 5000000 steps".to_owned());
+    assert!(matches!(&error, FormatError::Evaluate { problem, .. } if *problem == too_many), "{error}");
 }
 
 /// Generates template fragments. Random fragments form a valid template more often than random

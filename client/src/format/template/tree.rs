@@ -14,11 +14,11 @@ pub(crate) struct Span {
 /// A problem and its position in the source. The position is later converted to a line and a
 /// column.
 #[derive(Debug)]
-pub(super) struct LocatedProblem<P> {
+pub(super) struct LocatedProblem {
     /// Position in the source.
     pub(super) span: Span,
     /// The problem.
-    pub(super) problem: P,
+    pub(super) problem: String,
 }
 
 /// A node of the syntax tree.

@@ -4,8 +4,6 @@ use std::cmp::Ordering;
 
 use serde_json::{Number, Value};
 
-use crate::format::error::ValueProblem;
-
 /// Returns the text that a template prints for a value: `map[a:1]`, `[a b]`, and `<no value>` for
 /// null.
 pub(crate) fn display(value: &Value) -> String {
@@ -83,8 +81,8 @@ pub(super) fn kind(value: &Value) -> &'static str {
 /// is null.
 ///
 /// # Errors
-/// [`ValueProblem::Incomparable`] if the kinds differ.
-pub(super) fn equal(left: &Value, right: &Value) -> Result<bool, ValueProblem> {
+/// If the kinds differ.
+pub(super) fn equal(left: &Value, right: &Value) -> Result<bool, String> {
     match (left, right) {
         (Value::Null, _) | (_, Value::Null) => Ok(left == right),
         (Value::Number(_), Value::Number(_)) | (Value::String(_), Value::String(_)) => {
@@ -98,8 +96,8 @@ pub(super) fn equal(left: &Value, right: &Value) -> Result<bool, ValueProblem> {
 /// Compares two numbers or two strings.
 ///
 /// # Errors
-/// [`ValueProblem::Incomparable`] unless both values are numbers or both are strings.
-pub(super) fn order(left: &Value, right: &Value) -> Result<Ordering, ValueProblem> {
+/// Unless both values are numbers or both are strings.
+pub(super) fn order(left: &Value, right: &Value) -> Result<Ordering, String> {
     match (left, right) {
         (Value::String(left), Value::String(right)) => Ok(left.cmp(right)),
         (Value::Number(left), Value::Number(right)) => Ok(order_numbers(left, right)),
@@ -117,6 +115,6 @@ fn order_numbers(left: &Number, right: &Number) -> Ordering {
     }
 }
 
-fn incomparable(left: &Value, right: &Value) -> ValueProblem {
-    ValueProblem::Incomparable { left: kind(left), right: kind(right) }
+fn incomparable(left: &Value, right: &Value) -> String {
+    format!("can't compare {} with {}", kind(left), kind(right))
 }
