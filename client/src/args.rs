@@ -23,8 +23,9 @@ use super::image::{
     self, HistoryFlags, ImageCommand, ImageRemoveFlags, ImagesFlags, ImportFlags, LoadFlags, PullFlags, PushFlags,
     SaveFlags, TagFlags,
 };
-use super::info::{self, InfoFlags};
+use super::info;
 use super::inspect::{self, InspectArguments};
+use super::list::InspectFlags;
 use super::login::{self, LoginFlags, LogoutFlags};
 use super::machines::add::{self, NodeAddFlags};
 use super::machines::{uninstall, until_interrupted};
@@ -36,7 +37,7 @@ use super::service::{self, ServiceCommand};
 use super::stack::{self, StackCommand};
 use super::swarm::{self, SwarmCommand};
 use super::system::{self, EventFlags, SystemCommand};
-use super::version::{self, VersionFlags};
+use super::version;
 use super::volume::{self, VolumeCommand};
 use crate::exit::Exit;
 
@@ -95,7 +96,7 @@ enum Command {
     /// Log out from a registry
     Logout(LogoutFlags),
     /// Show the versions of the client and the daemon
-    Version(VersionFlags),
+    Version(InspectFlags),
     /// Manage swarm nodes
     #[command(subcommand)]
     Node(Deferred<NodeGroup>),
@@ -237,7 +238,7 @@ enum ClientCommand {
     /// Authenticate to a registry
     Login(LoginFlags),
     /// Display system-wide information
-    Info(InfoFlags),
+    Info(InspectFlags),
 }
 
 /// Runs a command.
@@ -332,7 +333,7 @@ fn scope(command: &Command) -> CommandScope {
         Command::Docker(DockerCommand::Volume(command)) => command.is_for_one_machine(),
         Command::Client(ClientCommand::Swarm(command)) => matches!(
             **command,
-            SwarmCommand::Init(_) | SwarmCommand::Join(_) | SwarmCommand::Leave(_) | SwarmCommand::Unlock(_)
+            SwarmCommand::Init(_) | SwarmCommand::Join(_) | SwarmCommand::Leave(_) | SwarmCommand::Unlock
         ),
         Command::Docker(DockerCommand::Builder(command)) if matches!(**command, BuilderCommand::Build(_)) => false,
         Command::Client(ClientCommand::Image(command)) if matches!(**command, ImageCommand::Build(_)) => false,
@@ -371,7 +372,7 @@ fn scope(command: &Command) -> CommandScope {
 ///
 /// # Errors
 /// Returns the error of the command.
-pub fn block_on(work: impl Future<Output = anyhow::Result<Exit>>) -> anyhow::Result<Exit> {
+pub fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = Builder::new_current_thread().enable_all().build().context("start the client's runtime")?;
     let done = runtime.block_on(work);
     // A thread may still wait for standard input. The command is finished and must exit, so do not
@@ -382,49 +383,51 @@ pub fn block_on(work: impl Future<Output = anyhow::Result<Exit>>) -> anyhow::Res
 
 async fn call_docker(client: &DockerClient, host: &str, command: DockerCommand) -> anyhow::Result<Exit> {
     match command {
-        DockerCommand::Action(action) => container::act(client, action).await,
-        DockerCommand::Build(flags) => build::run(client, &flags).await,
-        DockerCommand::Builder(command) => build::manage(client, command.into_inner()).await,
-        DockerCommand::Ps(flags) => container::list(client, &flags).await,
-        DockerCommand::Container(command) => container::run(client, command.into_inner()).await,
-        DockerCommand::Volume(command) => volume::run(client, host, command.into_inner()).await,
-        DockerCommand::Events(flags) => system::events(client, &flags).await,
-        DockerCommand::History(flags) => image::history(client, &flags).await,
-        DockerCommand::Search(flags) => image::search(client, &flags).await,
-        DockerCommand::Push(flags) => image::push(client, &flags).await,
-        DockerCommand::Save(flags) => image::save(client, &flags).await,
+        DockerCommand::Action(action) => return container::act(client, action).await,
+        DockerCommand::Build(flags) => build::run(client, &flags).await?,
+        DockerCommand::Builder(command) => build::manage(client, command.into_inner()).await?,
+        DockerCommand::Ps(flags) => container::list(client, &flags).await?,
+        DockerCommand::Container(command) => return container::run(client, command.into_inner()).await,
+        DockerCommand::Volume(command) => volume::run(client, host, command.into_inner()).await?,
+        DockerCommand::Events(flags) => system::events(client, &flags).await?,
+        DockerCommand::History(flags) => image::history(client, &flags).await?,
+        DockerCommand::Search(flags) => image::search(client, &flags).await?,
+        DockerCommand::Push(flags) => image::push(client, &flags).await?,
+        DockerCommand::Save(flags) => image::save(client, &flags).await?,
     }
+    Ok(Exit::Done)
 }
 
 async fn call(host: &str, command: ClientCommand) -> anyhow::Result<Exit> {
     let daemon = &Daemon::connect(host).await?;
     match command {
-        ClientCommand::Service(command) => service::run(daemon, command.into_inner()).await,
-        ClientCommand::Swarm(command) => swarm::run(daemon, command.into_inner()).await,
-        ClientCommand::Registry(command) => crate::registry::run(daemon, command).await,
-        ClientCommand::Config(command) => object::run(daemon, ObjectKind::Config, command).await,
-        ClientCommand::Secret(command) => object::run(daemon, ObjectKind::Secret, command).await,
-        ClientCommand::Route(command) => crate::route::run(daemon, command.into_inner()).await,
-        ClientCommand::Token(command) => crate::token::run(daemon, command.into_inner()).await,
-        ClientCommand::Audit(flags) => crate::audit::run(daemon, &flags).await,
-        ClientCommand::Problems(flags) => crate::problems::run(daemon, &flags).await,
-        ClientCommand::Timeline(flags) => crate::history::timeline::run(daemon, flags).await,
-        ClientCommand::PortForward(flags) => container::port_forward(daemon, &flags).await,
-        ClientCommand::Dashboard(flags) => dashboard::run(daemon, &flags).await,
-        ClientCommand::Backup(flags) => backup::take(daemon, &flags).await,
-        ClientCommand::BackupTarget(command) => crate::backup_target::run(daemon, command.into_inner()).await,
-        ClientCommand::Restore(flags) => backup::restore(daemon, &flags).await.inspect(|_| context::forget_swarm()),
-        ClientCommand::Image(command) => image::run(daemon, command.into_inner()).await,
-        ClientCommand::Inspect(flags) => inspect::run(&daemon.for_reading(), &flags).await,
-        ClientCommand::Images(flags) => image::list(daemon, &flags).await,
-        ClientCommand::Pull(flags) => image::pull(daemon, &flags).await,
-        ClientCommand::Load(flags) => image::load(daemon, &flags).await,
-        ClientCommand::Import(flags) => image::import(daemon, &flags).await,
-        ClientCommand::Rmi(flags) => image::remove(daemon, &flags).await,
-        ClientCommand::Tag(flags) => image::tag(daemon, flags).await,
-        ClientCommand::Login(flags) => login::login(daemon, &flags).await,
-        ClientCommand::Info(flags) => info::run(daemon, &flags).await,
+        ClientCommand::Service(command) => return service::run(daemon, command.into_inner()).await,
+        ClientCommand::Swarm(command) => swarm::run(daemon, command.into_inner()).await?,
+        ClientCommand::Registry(command) => crate::registry::run(daemon, command).await?,
+        ClientCommand::Config(command) => return object::run(daemon, ObjectKind::Config, command).await,
+        ClientCommand::Secret(command) => return object::run(daemon, ObjectKind::Secret, command).await,
+        ClientCommand::Route(command) => crate::route::run(daemon, command.into_inner()).await?,
+        ClientCommand::Token(command) => crate::token::run(daemon, command.into_inner()).await?,
+        ClientCommand::Audit(flags) => crate::audit::run(daemon, &flags).await?,
+        ClientCommand::Problems(flags) => return crate::problems::run(daemon, &flags).await,
+        ClientCommand::Timeline(flags) => crate::history::timeline::run(daemon, flags).await?,
+        ClientCommand::PortForward(flags) => container::port_forward(daemon, &flags).await?,
+        ClientCommand::Dashboard(flags) => dashboard::run(daemon, &flags).await?,
+        ClientCommand::Backup(flags) => backup::take(daemon, &flags).await?,
+        ClientCommand::BackupTarget(command) => crate::backup_target::run(daemon, command.into_inner()).await?,
+        ClientCommand::Restore(flags) => backup::restore(daemon, &flags).await.inspect(|_| context::forget_swarm())?,
+        ClientCommand::Image(command) => image::run(daemon, command.into_inner()).await?,
+        ClientCommand::Inspect(flags) => inspect::run(&daemon.for_reading(), &flags).await?,
+        ClientCommand::Images(flags) => image::list(daemon, &flags).await?,
+        ClientCommand::Pull(flags) => image::pull(daemon, &flags).await?,
+        ClientCommand::Load(flags) => image::load(daemon, &flags).await?,
+        ClientCommand::Import(flags) => image::import(daemon, &flags).await?,
+        ClientCommand::Rmi(flags) => image::remove(daemon, &flags).await?,
+        ClientCommand::Tag(flags) => image::tag(daemon, flags).await?,
+        ClientCommand::Login(flags) => login::login(daemon, &flags).await?,
+        ClientCommand::Info(flags) => info::run(daemon, &flags).await?,
     }
+    Ok(Exit::Done)
 }
 
 #[cfg(test)]

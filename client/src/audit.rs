@@ -6,12 +6,10 @@ use serde_json::json;
 use skep_proto::pb::{self, AuditKind};
 
 use crate::connect::Daemon;
-use crate::exit::Exit;
-use crate::flags::since::since;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
+use crate::history::time_of;
 use crate::list::{ListFlags, collect};
-use crate::output::{now, zone};
 
 /// Flags of `audit`.
 #[derive(Args, Clone, Debug)]
@@ -53,14 +51,12 @@ const COLUMNS: [Column; 7] = [
 ];
 
 /// Lists the selected records, oldest first.
-pub(crate) async fn run(daemon: &Daemon, flags: &AuditFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn run(daemon: &Daemon, flags: &AuditFlags) -> anyhow::Result<()> {
     let mut filters = flags.list.filters(&["action", "actor", "kind", "node", "object", "stack"])?;
     filters.expect_words("kind", &KINDS.map(|(_, word)| word))?;
-    let time =
-        |text: &Option<String>| text.as_ref().map_or(Ok(0), |it| since(it, now(), &zone()).map(|at| at.0.max(1)));
     let request = pb::ListAuditRequest {
-        since: time(&flags.since)?,
-        until: time(&flags.until)?,
+        since: time_of(flags.since.as_deref())?,
+        until: time_of(flags.until.as_deref())?,
         last: flags.last.unwrap_or(0),
         kinds: KINDS.into_iter().filter(|(_, word)| filters.is_exact("kind", word)).map(|(it, _)| it.into()).collect(),
         actors: filters.values("actor").to_vec(),
@@ -70,12 +66,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &AuditFlags) -> anyhow::Result<E
         stacks: filters.values("stack").to_vec(),
     };
     let records = collect(daemon.rights().list_audit(request).await?.into_inner()).await?;
-    flags.list.show_whole(&Listing {
-        columns: &COLUMNS,
-        rows: records.iter().map(row).collect(),
-        id_field: "Object",
-    })?;
-    Ok(Exit::Done)
+    flags.list.show_whole(&Listing { columns: &COLUMNS, rows: records.iter().map(row).collect(), id_field: "Object" })
 }
 
 fn row(record: &pb::AuditRecord) -> Row {

@@ -15,7 +15,6 @@ use tonic::Code;
 
 use crate::connect::Daemon;
 use crate::error::{all, usage};
-use crate::exit::Exit;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::key_file::{read_key, read_small};
@@ -123,7 +122,7 @@ impl CredentialFlags {
 }
 
 /// Runs a `backup-target` command.
-pub(crate) async fn run(daemon: &Daemon, command: TargetCommand) -> anyhow::Result<Exit> {
+pub(crate) async fn run(daemon: &Daemon, command: TargetCommand) -> anyhow::Result<()> {
     match command {
         TargetCommand::Add(flags) => add(daemon, &flags).await?,
         TargetCommand::Key { name } => print_stored_key(daemon, &name).await?,
@@ -144,7 +143,7 @@ pub(crate) async fn run(daemon: &Daemon, command: TargetCommand) -> anyhow::Resu
             all(errors)?;
         }
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 async fn add(daemon: &Daemon, flags: &NewTargetFlags) -> anyhow::Result<()> {

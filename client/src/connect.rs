@@ -1,6 +1,5 @@
 //! Connects to the daemon.
 
-use std::error::Error;
 use std::io::ErrorKind;
 use std::net::Shutdown;
 use std::os::fd::AsFd;
@@ -35,7 +34,7 @@ use tower::service_fn;
 
 use super::context::{ManagerChoice, learn, token};
 use super::docker::DockerClient;
-use super::error::{message, usage};
+use super::error::{innermost, message, usage};
 use super::host::DaemonHost;
 use super::json::id_text;
 use super::remote::dial_stdio::DaemonApi;
@@ -105,7 +104,7 @@ impl Daemon {
         // tonic requires a well-formed address, but the connector ignores it.
         let endpoint = Endpoint::from_static("http://skep").initial_connection_window_size(CONNECTION_WINDOW);
         let channel = endpoint.connect_with_connector(connector).await;
-        let channel = channel.map_err(|error| innermost(&error)).context("greet the skep daemon")?;
+        let channel = channel.map_err(|error| anyhow!(innermost(&error))).context("greet the skep daemon")?;
         Ok(Self {
             channel: metadata().on(channel.clone()),
             plain: channel,
@@ -269,14 +268,6 @@ impl Reconnection {
 /// Returns the metadata of each call: the token, if the command has one.
 pub(crate) fn metadata() -> CallMetadata {
     token().map(|token| CallMetadata::default().with_token(token)).unwrap_or_default()
-}
-
-fn innermost(error: &(dyn Error + 'static)) -> anyhow::Error {
-    let mut cause = error;
-    while let Some(deeper) = cause.source() {
-        cause = deeper;
-    }
-    anyhow!("{cause}")
 }
 
 /// Returns a Docker API client for the daemon at the address `host`. Does not connect yet.

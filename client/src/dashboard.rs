@@ -10,7 +10,6 @@ use tokio::net::TcpListener;
 use tonic::Code;
 
 use crate::connect::Daemon;
-use crate::exit::Exit;
 use crate::output::print;
 
 /// The default port, so that bookmarks stay valid.
@@ -37,7 +36,7 @@ fn loopback(text: &str) -> Result<SocketAddr, &'static str> {
 ///
 /// # Errors
 /// If the daemon is no manager or refuses the token, or if the port is in use.
-pub(crate) async fn run(daemon: &Daemon, flags: &DashboardFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn run(daemon: &Daemon, flags: &DashboardFlags) -> anyhow::Result<()> {
     // A missing quorum is no error here, because the pages explain it.
     if let Err(status) = daemon.rights().get_caller(pb::GetCallerRequest {}).await
         && status.code() != Code::Unavailable
@@ -65,5 +64,5 @@ pub(crate) async fn run(daemon: &Daemon, flags: &DashboardFlags) -> anyhow::Resu
         }
     });
     dashboard.serve(listener).await.context("serve the dashboard")?;
-    Ok(Exit::Done)
+    Ok(())
 }

@@ -1,28 +1,20 @@
 //! Turns an error into one lowercase sentence and an exit code.
 
 use std::error::Error;
-use std::fmt;
 
 use super::docker::error::DockerError;
 use super::format::error::FormatError;
 use crate::exit::Exit;
 
 /// An error with its own exit code. Its message is printed without changes.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 pub struct CommandError {
     /// Exit code of the program.
     pub exit: Exit,
     /// Message for the user.
     pub message: String,
 }
-
-impl fmt::Display for CommandError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl Error for CommandError {}
 
 /// Returns a usage error, for a command-line mistake that clap cannot detect.
 pub fn usage(message: impl Into<String>) -> anyhow::Error {
@@ -38,6 +30,15 @@ pub(crate) fn silent() -> anyhow::Error {
 /// Returns the error for a command that did not finish within its time limit.
 pub(crate) fn timed_out(message: String) -> anyhow::Error {
     CommandError { exit: Exit::TimedOut, message }.into()
+}
+
+/// Runs the calls one after the other, also after a failure, and returns all results.
+pub(crate) async fn in_turn<F: Future>(calls: impl IntoIterator<Item = F>) -> Vec<F::Output> {
+    let mut results = Vec::new();
+    for call in calls {
+        results.push(call.await);
+    }
+    results
 }
 
 /// Separates the successful results from the errors. Keeps the order of both.
@@ -95,11 +96,15 @@ pub fn message(error: &anyhow::Error) -> String {
 /// If the error is a broken connection, returns its innermost cause, because the outer errors add
 /// no information. Returns `None` for an error that the daemon sent.
 fn connection_error(error: &(dyn Error + 'static)) -> Option<String> {
-    let mut cause = error.downcast_ref::<tonic::Status>()?.source()?;
-    while let Some(deeper) = cause.source() {
-        cause = deeper;
+    error.downcast_ref::<tonic::Status>()?.source().map(innermost)
+}
+
+/// Returns the text of the last error in a chain of causes.
+pub(crate) fn innermost(mut error: &(dyn Error + 'static)) -> String {
+    while let Some(cause) = error.source() {
+        error = cause;
     }
-    Some(cause.to_string())
+    error.to_string()
 }
 
 fn text(error: &(dyn Error + 'static)) -> String {

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use clap::Args;
 use serde_json::{Value, json};
 use skep_proto::pb;
 
@@ -10,32 +9,23 @@ use super::connect::Daemon;
 use super::format::inspect::{InspectFormat, render};
 use super::format::units::{binary_size, go_duration, human_duration};
 use super::json::id_text;
+use super::list::InspectFlags;
 use super::output::{print, print_exact, print_to_stderr};
 use super::service::pretty::cpus;
-use crate::exit::Exit;
 
 /// Warning about a swarm with two managers.
 pub(crate) const TWO_MANAGERS: &str =
     "a swarm of two managers has no fault tolerance: if either one fails, no change is possible";
 
-/// Flags of `info`.
-#[derive(Args, Clone, Debug, Default)]
-pub(crate) struct InfoFlags {
-    /// Format the output: 'json' or a template
-    #[arg(short, long, value_name = "FORMAT")]
-    format: Option<String>,
-}
-
 /// Prints information about the daemon.
 ///
 /// # Errors
 /// If the template is invalid or the daemon returns an error.
-pub(crate) async fn run(daemon: &Daemon, flags: &InfoFlags) -> anyhow::Result<Exit> {
-    let format = InspectFormat::parse(flags.format.as_deref())?;
+pub(crate) async fn run(daemon: &Daemon, flags: &InspectFlags) -> anyhow::Result<()> {
+    let format = flags.format()?;
     let info = daemon.local().info(pb::InfoRequest {}).await?.into_inner();
     if format != InspectFormat::Array {
-        print_exact(&render(&[object(&info)], &format)?)?;
-        return Ok(Exit::Done);
+        return print_exact(&render(&[object(&info)], &format)?);
     }
     print(&if crate::context::token().is_some() { swarm_page(&info) } else { page(&info) })?;
     if let Some(host) = daemon.docker().docker_host() {
@@ -44,7 +34,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &InfoFlags) -> anyhow::Result<Ex
     for warning in warnings(&info) {
         print_to_stderr(&format!("WARNING: {warning}"))?;
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 fn object(info: &pb::InfoReply) -> Value {

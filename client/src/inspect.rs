@@ -12,7 +12,6 @@ use super::connect::{Daemon, resolve_self};
 use super::docker::error::status;
 use super::list::{InspectFlags, NullFields};
 use super::{container, error, image, json, object, volume};
-use crate::exit::Exit;
 
 /// Flags of `inspect`.
 #[derive(Args, Clone, Debug)]
@@ -52,13 +51,9 @@ const OF_MACHINE: [InspectType; 3] = [InspectType::Container, InspectType::Image
 ///
 /// # Errors
 /// If a name matches no object. The errors of all names are joined.
-pub(crate) async fn run(daemon: &Daemon, flags: &InspectArguments) -> anyhow::Result<Exit> {
-    let mut found = Vec::new();
-    for name in &flags.names {
-        found.push(find(daemon, name, flags).await);
-    }
-    flags.inspect.show_mixed(found)?;
-    Ok(Exit::Done)
+pub(crate) async fn run(daemon: &Daemon, flags: &InspectArguments) -> anyhow::Result<()> {
+    let found = error::in_turn(flags.names.iter().map(|name| find(daemon, name, flags))).await;
+    flags.inspect.show_mixed(found)
 }
 
 /// The reason why the lookup for one kind of object found nothing.
@@ -122,19 +117,12 @@ async fn get(daemon: &Daemon, name: &str, kind: InspectType, has_size: bool) -> 
     if OF_MACHINE.contains(&kind) {
         docker.require_own_machine("search the containers, images and volumes")?;
     }
+    let r#ref = name.to_owned();
     let found = match kind {
         InspectType::Container => container::inspect(docker, name, has_size).await?,
         InspectType::Image => image::inspect(docker, name).await?,
         InspectType::Network => crate::network::inspect(docker, name, false).await?,
         InspectType::Volume => volume::inspect(docker, name).await?,
-        _ => return Ok((get_from_swarm(daemon, name, kind).await?, NullFields::Drop)),
-    };
-    Ok((found, NullFields::Keep))
-}
-
-async fn get_from_swarm(daemon: &Daemon, name: &str, kind: InspectType) -> Result<Value, Status> {
-    let r#ref = name.to_owned();
-    Ok(match kind {
         InspectType::Service => {
             let reply = daemon.control().get_service(pb::RefRequest { r#ref }).await?.into_inner();
             json::service::service(&reply.service.unwrap_or_default())
@@ -147,10 +135,9 @@ async fn get_from_swarm(daemon: &Daemon, name: &str, kind: InspectType) -> Resul
         InspectType::Task => json::task::task(daemon.control().get_task(pb::RefRequest { r#ref }).await?.get_ref()),
         InspectType::Config => json::object::object(&object::get(daemon, ObjectKind::Config, name).await?),
         InspectType::Secret => json::object::object(&object::get(daemon, ObjectKind::Secret, name).await?),
-        InspectType::Container | InspectType::Image | InspectType::Network | InspectType::Volume => {
-            return Err(Status::not_found("the swarm has no such objects"));
-        }
-    })
+    };
+    let is_from_docker = OF_MACHINE.contains(&kind) || kind == InspectType::Network;
+    Ok((found, if is_from_docker { NullFields::Keep } else { NullFields::Drop }))
 }
 
 #[cfg(test)]

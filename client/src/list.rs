@@ -79,7 +79,7 @@ pub(crate) enum NullFields {
     Drop,
 }
 
-/// Flags of an `inspect` command.
+/// Flags of an `inspect` command, and of others that describe one object.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct InspectFlags {
     /// Format the output: 'json' or a template
@@ -88,6 +88,11 @@ pub(crate) struct InspectFlags {
 }
 
 impl InspectFlags {
+    /// Parses the value of `--format`.
+    pub(crate) fn format(&self) -> Result<InspectFormat, FormatError> {
+        InspectFormat::parse(self.format.as_deref())
+    }
+
     /// Prints the objects that were found. Then returns the errors for the objects that were not
     /// found.
     ///
@@ -103,7 +108,7 @@ impl InspectFlags {
     /// # Errors
     /// Same as [`InspectFlags::show`].
     pub(crate) fn show_mixed(&self, found: Vec<anyhow::Result<(Value, NullFields)>>) -> anyhow::Result<()> {
-        let format = InspectFormat::parse(self.format.as_deref())?;
+        let format = self.format()?;
         let (objects, errors) = error::split_results(found);
         let is_template = matches!(format, InspectFormat::Each(_));
         let objects = objects.into_iter().map(|(object, nulls)| match nulls {

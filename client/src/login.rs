@@ -46,7 +46,7 @@ pub(crate) struct LogoutFlags {
 ///
 /// # Errors
 /// If the registry refuses the credentials, or if they cannot be stored.
-pub(crate) async fn login(daemon: &Daemon, flags: &LoginFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn login(daemon: &Daemon, flags: &LoginFlags) -> anyhow::Result<()> {
     let registry = registry_name(&flags.server)?;
     let store = CredentialStore::of_user()?;
     let username = match &flags.username {
@@ -70,8 +70,7 @@ pub(crate) async fn login(daemon: &Daemon, flags: &LoginFlags) -> anyhow::Result
             "WARNING: Your credentials are stored unencrypted in '{path}'. Configure a credential helper to avoid this."
         ))?;
     }
-    print("Login Succeeded\n")?;
-    Ok(Exit::Done)
+    print("Login Succeeded\n")
 }
 
 /// Removes the credentials for a registry. Needs no daemon.

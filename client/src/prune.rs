@@ -12,7 +12,6 @@ use super::docker::{ApiRequest, DockerClient};
 use super::format::filter::ListFilters;
 use super::format::units::{decimal_size, parse_size};
 use super::output::{print, print_to_stderr, prompt};
-use crate::exit::Exit;
 
 /// Filters of the `prune` commands for objects with labels.
 const FILTERS: [&str; 3] = ["until", "label", "label!"];
@@ -150,7 +149,7 @@ impl PruneCall {
 ///
 /// # Errors
 /// If the user does not confirm, or if a filter is invalid.
-pub(crate) async fn prune_containers(client: &DockerClient, flags: &PruneFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn prune_containers(client: &DockerClient, flags: &PruneFlags) -> anyhow::Result<()> {
     prune(client, flags, &["all stopped containers"], &[PruneCall::Containers]).await
 }
 
@@ -158,7 +157,7 @@ pub(crate) async fn prune_containers(client: &DockerClient, flags: &PruneFlags) 
 ///
 /// # Errors
 /// Same as [`prune_containers`].
-pub(crate) async fn prune_images(client: &DockerClient, flags: &PruneAllFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn prune_images(client: &DockerClient, flags: &PruneAllFlags) -> anyhow::Result<()> {
     let what =
         if flags.all { "all images without at least one container associated to them" } else { "all dangling images" };
     prune(client, &flags.flags, &[what], &[PruneCall::Images { all: flags.all }]).await
@@ -168,7 +167,7 @@ pub(crate) async fn prune_images(client: &DockerClient, flags: &PruneAllFlags) -
 ///
 /// # Errors
 /// Same as [`prune_containers`].
-pub(crate) async fn prune_networks(client: &DockerClient, flags: &PruneFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn prune_networks(client: &DockerClient, flags: &PruneFlags) -> anyhow::Result<()> {
     prune(client, flags, &["all custom networks not used by at least one container"], &[PruneCall::Networks]).await
 }
 
@@ -176,7 +175,7 @@ pub(crate) async fn prune_networks(client: &DockerClient, flags: &PruneFlags) ->
 ///
 /// # Errors
 /// Same as [`prune_containers`].
-pub(crate) async fn prune_volumes(client: &DockerClient, flags: &PruneAllFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn prune_volumes(client: &DockerClient, flags: &PruneAllFlags) -> anyhow::Result<()> {
     let what = if flags.all { "all" } else { "anonymous" };
     let what = format!("{what} local volumes not used by at least one container");
     prune(client, &flags.flags, &[&what], &[PruneCall::Volumes { all: flags.all }]).await
@@ -186,7 +185,7 @@ pub(crate) async fn prune_volumes(client: &DockerClient, flags: &PruneAllFlags) 
 ///
 /// # Errors
 /// Same as [`prune_containers`].
-pub(crate) async fn prune_build_cache(client: &DockerClient, flags: &BuilderPruneFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn prune_build_cache(client: &DockerClient, flags: &BuilderPruneFlags) -> anyhow::Result<()> {
     let what = if flags.all { "all build cache" } else { "all dangling build cache" };
     let call = PruneCall::BuildCache { all: flags.all, keep_bytes: flags.keep_storage.unwrap_or_default() };
     prune(client, &flags.flags, &[what], &[call]).await
@@ -197,7 +196,7 @@ pub(crate) async fn prune_build_cache(client: &DockerClient, flags: &BuilderPrun
 ///
 /// # Errors
 /// Same as [`prune_containers`].
-pub(crate) async fn prune_system(client: &DockerClient, flags: &SystemPruneFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn prune_system(client: &DockerClient, flags: &SystemPruneFlags) -> anyhow::Result<()> {
     let mut what = vec!["all stopped containers", "all networks not used by at least one container"];
     let mut calls = vec![PruneCall::Containers, PruneCall::Networks];
     if flags.volumes {
@@ -214,7 +213,7 @@ pub(crate) async fn prune_system(client: &DockerClient, flags: &SystemPruneFlags
     prune(client, &flags.flags, &what, &calls).await
 }
 
-async fn prune(client: &DockerClient, flags: &PruneFlags, what: &[&str], calls: &[PruneCall]) -> anyhow::Result<Exit> {
+async fn prune(client: &DockerClient, flags: &PruneFlags, what: &[&str], calls: &[PruneCall]) -> anyhow::Result<()> {
     let known = if matches!(calls, [PruneCall::BuildCache { .. }]) { CACHE_FILTERS } else { FILTERS };
     let filters = ListFilters::parse(&flags.filters, &known)?;
     if !flags.force && !is_confirmed(what).await? {
@@ -229,7 +228,7 @@ async fn prune(client: &DockerClient, flags: &PruneFlags, what: &[&str], calls: 
     if calls != [PruneCall::Networks] {
         print(&format!("Total reclaimed space: {}\n", decimal_size(reclaimed)))?;
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// Asks the user to confirm the removal of these objects. Returns whether the user agreed.

@@ -9,8 +9,7 @@ use skep_proto::pb;
 use skep_wire::registry::parse_reference;
 
 use crate::connect::Daemon;
-use crate::error;
-use crate::exit::Exit;
+use crate::error::{all, in_turn, split_results};
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::{decimal_size, short_id};
@@ -50,19 +49,16 @@ pub(crate) enum RegistryCommand {
 ///
 /// # Errors
 /// If this node is not a manager, or if the managers refuse a removal.
-pub(crate) async fn run(daemon: &Daemon, command: RegistryCommand) -> anyhow::Result<Exit> {
+pub(crate) async fn run(daemon: &Daemon, command: RegistryCommand) -> anyhow::Result<()> {
     match command {
         RegistryCommand::Ls(flags) => list(daemon, &flags).await?,
         RegistryCommand::Prune => prune(daemon).await?,
         RegistryCommand::Rm { names } => {
-            let mut errors = Vec::new();
-            for name in &names {
-                errors.extend(remove(daemon, name).await.err());
-            }
-            error::all(errors)?;
+            let results = in_turn(names.iter().map(|name| remove(daemon, name))).await;
+            all(split_results(results).1)?;
         }
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<()> {

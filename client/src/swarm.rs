@@ -22,7 +22,6 @@ use super::json::id_text;
 use super::machines::{until_interrupted, upgrade};
 use super::node::{AvailabilityArg, warn_about_two_managers};
 use super::output::{print, print_to_stderr};
-use crate::exit::Exit;
 
 /// The error message if the daemon's reply does not contain the cluster.
 const NO_CLUSTER: &str =
@@ -42,7 +41,7 @@ pub(crate) enum SwarmCommand {
     /// Leave the swarm
     Leave(LeaveFlags),
     /// Unlock the manager on this machine
-    Unlock(lock::UnlockFlags),
+    Unlock,
     /// Display and rotate the key that unlocks managers
     UnlockKey(lock::UnlockKeyFlags),
     /// Update the swarm
@@ -146,7 +145,7 @@ pub(crate) struct LeaveFlags {
 ///
 /// # Errors
 /// Returns the error of the subcommand.
-pub(crate) async fn run(daemon: &Daemon, command: SwarmCommand) -> anyhow::Result<Exit> {
+pub(crate) async fn run(daemon: &Daemon, command: SwarmCommand) -> anyhow::Result<()> {
     match command {
         SwarmCommand::Ca(flags) => ca::run(daemon, &flags).await?,
         SwarmCommand::Init(flags) => {
@@ -173,12 +172,12 @@ pub(crate) async fn run(daemon: &Daemon, command: SwarmCommand) -> anyhow::Resul
                 print_to_stderr(&format!("WARNING: {warning}"))?;
             }
         }
-        SwarmCommand::Unlock(_) => lock::unlock(daemon).await?,
+        SwarmCommand::Unlock => lock::unlock(daemon).await?,
         SwarmCommand::UnlockKey(flags) => lock::unlock_key(daemon, &flags).await?,
         SwarmCommand::Update(flags) => update::run(daemon, &flags).await?,
         SwarmCommand::Upgrade(flags) => until_interrupted(upgrade::run(daemon, &flags)).await?,
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 impl InitFlags {

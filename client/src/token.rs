@@ -11,8 +11,7 @@ use skep_proto::pb;
 
 use crate::connect::Daemon;
 use crate::context::TokenLoginFlags;
-use crate::error::{all, split_results};
-use crate::exit::Exit;
+use crate::error::{all, in_turn, split_results};
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::{ago, human_duration, parse_duration};
@@ -90,20 +89,17 @@ pub(crate) fn parse_life(text: &str) -> anyhow::Result<Duration> {
 }
 
 /// Runs a `token` command.
-pub(crate) async fn run(daemon: &Daemon, command: TokenCommand) -> anyhow::Result<Exit> {
+pub(crate) async fn run(daemon: &Daemon, command: TokenCommand) -> anyhow::Result<()> {
     match command {
         TokenCommand::Create(flags) => create(daemon, *flags).await?,
         TokenCommand::Login(_) => unreachable!("a login needs no connection with a token"),
         TokenCommand::Ls(flags) => list(daemon, &flags).await?,
         TokenCommand::Rm { tokens } => {
-            let mut results = Vec::new();
-            for word in tokens {
-                results.push(remove(daemon, word).await);
-            }
+            let results = in_turn(tokens.into_iter().map(|word| remove(daemon, word))).await;
             all(split_results(results).1)?;
         }
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 async fn create(daemon: &Daemon, flags: NewTokenFlags) -> anyhow::Result<()> {

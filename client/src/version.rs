@@ -1,28 +1,20 @@
 //! The `version` command.
 
-use clap::Args;
 use serde_json::{Value, json};
 use skep_proto::pb;
 
 use super::connect::Daemon;
 use super::format::inspect::{InspectFormat, render};
+use super::list::InspectFlags;
 use super::output::{print, print_exact};
 use crate::exit::Exit;
-
-/// Flags of `version`.
-#[derive(Args, Clone, Debug, Default)]
-pub(crate) struct VersionFlags {
-    /// Format the output: 'json' or a template
-    #[arg(short, long, value_name = "FORMAT")]
-    format: Option<String>,
-}
 
 /// Prints the versions of the client and the daemon.
 ///
 /// # Errors
 /// If no daemon answers. Even then, the version of the client is printed.
-pub(crate) async fn run(host: &str, flags: &VersionFlags) -> anyhow::Result<Exit> {
-    let format = InspectFormat::parse(flags.format.as_deref())?;
+pub(crate) async fn run(host: &str, flags: &InspectFlags) -> anyhow::Result<Exit> {
+    let format = flags.format()?;
     let server = server(host).await;
     let shown = versions(server.as_ref().ok());
     match format {

@@ -17,7 +17,7 @@ use self::moving::VolumeMoveFlags;
 use super::connect::Daemon;
 use super::context::token;
 use super::docker::{ApiRequest, DockerClient};
-use super::error::{all, usage};
+use super::error::{all, in_turn, usage};
 use super::flags::labels::labels as parse_labels;
 use super::format::table::{Column, Listing};
 use super::format::template::Row;
@@ -26,7 +26,6 @@ use super::format::words::labels;
 use super::list::{InspectFlags, ListFlags, NullFields};
 use super::output::{print, print_to_stderr};
 use super::prune::{PruneAllFlags, prune_volumes};
-use crate::exit::Exit;
 
 /// Manage volumes
 #[derive(Debug, Subcommand)]
@@ -131,16 +130,12 @@ static COLUMNS: [Column; 3] = [
 ///
 /// # Errors
 /// Returns the error of the subcommand.
-pub(crate) async fn run(client: &DockerClient, host: &str, command: VolumeCommand) -> anyhow::Result<Exit> {
+pub(crate) async fn run(client: &DockerClient, host: &str, command: VolumeCommand) -> anyhow::Result<()> {
     match command {
         VolumeCommand::Create(flags) => create(client, &flags).await,
         VolumeCommand::Inspect(flags) => {
-            let mut found = Vec::new();
-            for name in &flags.volumes {
-                found.push(inspect(client, name).await);
-            }
-            flags.inspect.show(found, NullFields::Keep)?;
-            Ok(Exit::Done)
+            let found = in_turn(flags.volumes.iter().map(|name| inspect(client, name))).await;
+            flags.inspect.show(found, NullFields::Keep)
         }
         VolumeCommand::Ls(flags) if flags.cluster => cluster::list(&Daemon::connect(host).await?, &flags.list).await,
         VolumeCommand::Ls(VolumeListFlags { list: flags, .. }) => {
@@ -150,7 +145,7 @@ pub(crate) async fn run(client: &DockerClient, host: &str, command: VolumeComman
             if volumes.is_empty() && flags.is_table() && cluster::has_volumes(host).await {
                 print_to_stderr("This lists one machine; `skep volume ls --cluster` lists the volumes of all nodes.")?;
             }
-            Ok(Exit::Done)
+            Ok(())
         }
         VolumeCommand::Move(flags) => moving::run(&Daemon::connect(host).await?, &flags).await,
         // A token has no rights on a single machine, so the managers find the node.
@@ -162,7 +157,7 @@ pub(crate) async fn run(client: &DockerClient, host: &str, command: VolumeComman
         }
         VolumeCommand::Restore { volume, .. } => {
             client.call(ApiRequest::post("/volumes/{}/restore", &volume)).await?;
-            print(&format!("{volume}\n")).map(|()| Exit::Done)
+            print(&format!("{volume}\n"))
         }
         VolumeCommand::Snapshot(command) => snapshot::run(&Daemon::connect(host).await?, command).await,
         VolumeCommand::Prune(flags) => prune_volumes(client, &flags).await,
@@ -182,13 +177,12 @@ impl VolumeCommand {
     }
 }
 
-async fn create(client: &DockerClient, flags: &VolumeCreateFlags) -> anyhow::Result<Exit> {
+async fn create(client: &DockerClient, flags: &VolumeCreateFlags) -> anyhow::Result<()> {
     if flags.name.is_some() && flags.flag_name.is_some() {
         return Err(usage("failed to create the volume: the name is given twice"));
     }
     let created: Volume = client.json(ApiRequest::post("/volumes/create", "").json(&body(flags)?)).await?;
-    print(&format!("{}\n", created.name))?;
-    Ok(Exit::Done)
+    print(&format!("{}\n", created.name))
 }
 
 fn body(flags: &VolumeCreateFlags) -> anyhow::Result<VolumeCreate> {
@@ -241,7 +235,7 @@ pub(crate) fn row(volume: &Volume) -> Row {
     Row::new(fields).with_lookup("Label", json!(own_labels))
 }
 
-async fn remove(client: &DockerClient, flags: &VolumeRemoveFlags) -> anyhow::Result<Exit> {
+async fn remove(client: &DockerClient, flags: &VolumeRemoveFlags) -> anyhow::Result<()> {
     let mut errors = Vec::new();
     for name in &flags.volumes {
         match undo::remove_here(client, name, flags.force).await {
@@ -249,8 +243,7 @@ async fn remove(client: &DockerClient, flags: &VolumeRemoveFlags) -> anyhow::Res
             Err(error) => errors.push(error),
         }
     }
-    all(errors)?;
-    Ok(Exit::Done)
+    all(errors)
 }
 
 #[cfg(test)]

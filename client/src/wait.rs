@@ -14,7 +14,7 @@ use std::time::Duration;
 use clap::Args;
 use skep_proto::pb;
 use tokio::time::{Instant, sleep, sleep_until};
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status, Streaming};
 
 use super::connect::Daemon;
 use super::convergence::{self, ConvergenceTarget};
@@ -303,22 +303,37 @@ pub(crate) async fn watch_service(
     until_removed: bool,
     take: &mut dyn FnMut(pb::ServiceProgress) -> anyhow::Result<bool>,
 ) -> anyhow::Result<()> {
+    let request = pb::WatchServiceRequest { r#ref: id.to_owned(), until_removed };
+    watch("service", async || daemon.control().watch_service(request.clone()).await, take).await
+}
+
+/// Passes each message of a watch to `take`, until that returns true. Opens the watch again if the
+/// leader changes or the connection is lost. `subject` names the watched object in errors.
+///
+/// # Errors
+/// If `take` fails, or if the daemon fails too often in a row.
+pub(crate) async fn watch<T>(
+    subject: &str,
+    open: impl AsyncFn() -> Result<Response<Streaming<T>>, Status>,
+    mut take: impl FnMut(T) -> anyhow::Result<bool>,
+) -> anyhow::Result<()> {
     let mut tries = 0;
     loop {
-        let watch = async {
-            let request = pb::WatchServiceRequest { r#ref: id.to_owned(), until_removed };
-            let mut stream = daemon.control().watch_service(request).await?.into_inner();
+        let reading = async {
+            let mut stream = open().await?.into_inner();
             while let Some(progress) = stream.message().await? {
+                // The retry limit applies to consecutive failures, so each received message resets
+                // the counter.
                 tries = 0;
                 match take(progress) {
                     Ok(false) => {}
                     end => return Ok(end.map(drop)),
                 }
             }
-            // An older version of the service has converged.
-            Err(Status::unavailable("the daemon ended the watch of the service"))
+            // The watch of a service also ends if an older version of the service has converged.
+            Err(Status::unavailable(format!("the daemon ended the watch of the {subject}")))
         };
-        match watch.await {
+        match reading.await {
             Ok(end) => return end,
             Err(status) => retry_after_delay(&mut tries, status).await?,
         }

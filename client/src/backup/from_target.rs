@@ -12,7 +12,6 @@ use skep_proto::pb::restore_swarm_event::Event;
 
 use crate::backup_target::CredentialFlags;
 use crate::connect::Daemon;
-use crate::exit::Exit;
 use crate::flags::since;
 use crate::format::progress::{Screen, bar};
 use crate::format::units::{decimal_size, parse_duration};
@@ -86,7 +85,7 @@ pub(super) async fn run(
     flags: &FromTargetFlags,
     key_file: Option<&Path>,
     options: pb::RestoreOptions,
-) -> anyhow::Result<Exit> {
+) -> anyhow::Result<()> {
     let request = flags.request(key_file, options).await?;
     if flags.list {
         return super::moments::list(daemon, request).await;
@@ -125,7 +124,7 @@ pub(super) async fn run(
     if !is_whole {
         bail!("restore the whole swarm: mend what is not back, and repeat the command");
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 fn lines(step: &pb::RestoreSwarmStep) -> Vec<String> {

@@ -8,7 +8,6 @@ use skep_proto::pb::rescue_client::RescueClient;
 
 use crate::connect::Daemon;
 use crate::error::all;
-use crate::exit::Exit;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::decimal_size;
@@ -25,13 +24,12 @@ const COLUMNS: [Column; 6] = [
 ];
 
 /// Prints the states and the snapshots in a target, and fails if some cannot be read.
-pub(super) async fn list(daemon: &Daemon, request: pb::RestoreSwarmRequest) -> anyhow::Result<Exit> {
+pub(super) async fn list(daemon: &Daemon, request: pb::RestoreSwarmRequest) -> anyhow::Result<()> {
     let mut client = RescueClient::new(daemon.channel()).max_decoding_message_size(usize::MAX);
     let found = client.list_moments(request).await?.into_inner();
     let rows = found.snapshots.iter().map(row).collect();
     ListFlags::default().show_whole(&Listing { columns: &COLUMNS, rows, id_field: "ID" })?;
-    all(found.errors.iter().map(|error| anyhow!("{}", error.replace(char::is_control, " "))).collect())?;
-    Ok(Exit::Done)
+    all(found.errors.iter().map(|error| anyhow!("{}", error.replace(char::is_control, " "))).collect())
 }
 
 /// The time is rounded up to a second, so `--before` with this time includes the snapshot.

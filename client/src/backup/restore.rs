@@ -17,7 +17,6 @@ use super::format::{BackupFileError, FileHeader, FrameReader};
 use super::from_target::{self, FromTargetFlags};
 use super::key::derive_for;
 use crate::connect::Daemon;
-use crate::exit::Exit;
 use crate::json::id_text;
 use crate::key_file::read_key;
 use crate::output::{print, print_to_stderr};
@@ -52,7 +51,7 @@ pub(crate) struct RestoreFlags {
 /// # Errors
 /// If the file is not a backup, is damaged or needs another key, or if the daemon is already part
 /// of a swarm. In all these cases, nothing is changed.
-pub(crate) async fn run(daemon: &Daemon, flags: &RestoreFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn run(daemon: &Daemon, flags: &RestoreFlags) -> anyhow::Result<()> {
     let Some(path) = &flags.file else {
         return from_target::run(daemon, &flags.target, flags.key_file.as_deref(), flags.options()).await;
     };
@@ -88,7 +87,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &RestoreFlags) -> anyhow::Result
             "WARNING: target {name} gets no backups until you run `skep backup-target resume {name}`."
         ))?;
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// Reads the whole backup file and sends its parts to the daemon. Returns `Ok` even if the daemon

@@ -13,7 +13,6 @@ use super::file::AtomicFile;
 use super::format::{FileHeader, FrameWriter};
 use super::key::{Secret, derive, generate_salt};
 use crate::connect::Daemon;
-use crate::exit::Exit;
 use crate::format::units::{counted, decimal_size};
 use crate::json::id_text;
 use crate::output::print;
@@ -44,7 +43,7 @@ pub(crate) struct BackupFlags {
 /// # Errors
 /// If the managers do not send the whole backup, or if the disk returns an error. In both cases, no
 /// file remains.
-pub(crate) async fn run(daemon: &Daemon, flags: &BackupFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn run(daemon: &Daemon, flags: &BackupFlags) -> anyhow::Result<()> {
     let (secret, generated) = match &flags.key_file {
         Some(path) => (Secret::from_file(path)?, None),
         None => {
@@ -71,8 +70,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &BackupFlags) -> anyhow::Result<
         bail!("back up the swarm: the leader did not send the whole backup; try again");
     }
     summary.bytes = writer.finish().finish()?;
-    print(&summary.report(flags, generated.as_deref()))?;
-    Ok(Exit::Done)
+    print(&summary.report(flags, generated.as_deref()))
 }
 
 /// The summary that the command prints after a backup.

@@ -29,7 +29,7 @@ pub(crate) enum BuilderCommand {
 ///
 /// # Errors
 /// Returns the error of the subcommand.
-pub(crate) async fn manage(client: &DockerClient, command: BuilderCommand) -> anyhow::Result<Exit> {
+pub(crate) async fn manage(client: &DockerClient, command: BuilderCommand) -> anyhow::Result<()> {
     match command {
         BuilderCommand::Build(flags) => run(client, &flags).await,
         BuilderCommand::Prune(flags) => prune_build_cache(client, &flags).await,
@@ -40,7 +40,7 @@ pub(crate) async fn manage(client: &DockerClient, command: BuilderCommand) -> an
 ///
 /// # Errors
 /// If a flag is invalid, if the build fails, or if the user interrupts it.
-pub(crate) async fn run(client: &DockerClient, flags: &BuildFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn run(client: &DockerClient, flags: &BuildFlags) -> anyhow::Result<()> {
     let job = flags.job()?;
     let results = flags.iidfile.iter().chain(&flags.metadata_file).filter(|_| !job.only_checks);
     for path in results.filter(|path| path.symlink_metadata().is_ok_and(|it| it.is_file())) {
@@ -76,5 +76,5 @@ pub(crate) async fn run(client: &DockerClient, flags: &BuildFlags) -> anyhow::Re
             print(&format!("{id}\n"))?;
         }
     }
-    Ok(Exit::Done)
+    Ok(())
 }

@@ -14,6 +14,7 @@ use super::task::{ContainerRoute, redirect};
 use super::{ContainersFlags, copy, create, exec, files, list, run as session, show, stats};
 use crate::deferred::Deferred;
 use crate::docker::{ApiRequest, DockerClient};
+use crate::error::in_turn;
 use crate::exit::Exit;
 use crate::list::{InspectFlags, NullFields};
 use crate::prune::{PruneFlags, prune_containers};
@@ -103,11 +104,12 @@ pub(crate) struct ContainerInspectFlags {
 /// Returns the error of the subcommand.
 pub(crate) async fn run(client: &DockerClient, command: ContainerCommand) -> anyhow::Result<Exit> {
     match command {
-        ContainerCommand::Action(action) => act(client, action).await,
-        ContainerCommand::Inspect(flags) => inspect_all(client, &flags).await,
-        ContainerCommand::Ls(flags) => list::run(client, &flags).await,
-        ContainerCommand::Prune(flags) => prune_containers(client, &flags).await,
+        ContainerCommand::Action(action) => return act(client, action).await,
+        ContainerCommand::Inspect(flags) => inspect_all(client, &flags).await?,
+        ContainerCommand::Ls(flags) => list::run(client, &flags).await?,
+        ContainerCommand::Prune(flags) => prune_containers(client, &flags).await?,
     }
+    Ok(Exit::Done)
 }
 
 /// Runs a command for containers.
@@ -121,7 +123,7 @@ pub(crate) async fn act(client: &DockerClient, mut action: ContainerAction) -> a
             tunnel.check().and(result)
         }
         (ContainerRoute::ServiceLogs(daemon), ContainerAction::Logs(flags)) => {
-            show::service_logs(&daemon, &flags).await
+            show::service_logs(&daemon, &flags).await.map(|()| Exit::Done)
         }
         (_, action) => act_on(client, action).await,
     }
@@ -130,38 +132,35 @@ pub(crate) async fn act(client: &DockerClient, mut action: ContainerAction) -> a
 async fn act_on(client: &DockerClient, action: ContainerAction) -> anyhow::Result<Exit> {
     let post = |path: &'static str| move |name: &str| ApiRequest::post(path, name);
     match action {
-        ContainerAction::Run(flags) => session::run(client, &flags).await,
-        ContainerAction::Create(flags) => create::command::run(client, &flags).await,
-        ContainerAction::Exec(flags) => exec::run(client, &flags).await,
-        ContainerAction::Attach(flags) => session::attach(client, &flags).await,
-        ContainerAction::Start(flags) => session::start(client, &flags).await,
-        ContainerAction::Stop(flags) => stop(client, "/containers/{}/stop", &flags).await,
-        ContainerAction::Restart(flags) => stop(client, "/containers/{}/restart", &flags).await,
-        ContainerAction::Kill(flags) => kill(client, &flags).await,
-        ContainerAction::Pause(names) => for_each(client, &names.containers, post("/containers/{}/pause")).await,
-        ContainerAction::Unpause(names) => for_each(client, &names.containers, post("/containers/{}/unpause")).await,
-        ContainerAction::Wait(names) => wait(client, &names).await,
-        ContainerAction::Rm(flags) => remove(client, &flags).await,
-        ContainerAction::Rename(flags) => rename(client, &flags).await,
-        ContainerAction::Update(flags) => update(client, &flags).await,
-        ContainerAction::Logs(flags) => show::logs(client, &flags).await,
-        ContainerAction::Cp(flags) => copy::run(client, &flags).await,
-        ContainerAction::Diff(flags) => files::diff(client, &flags).await,
-        ContainerAction::Commit(flags) => files::commit(client, &flags).await,
-        ContainerAction::Export(flags) => files::export(client, &flags).await,
-        ContainerAction::Port(flags) => show::port(client, &flags).await,
-        ContainerAction::Top(flags) => show::top(client, &flags).await,
-        ContainerAction::Stats(flags) => stats::run(client, &flags).await,
+        ContainerAction::Run(flags) => return session::run(client, &flags).await,
+        ContainerAction::Create(flags) => create::command::run(client, &flags).await?,
+        ContainerAction::Exec(flags) => return exec::run(client, &flags).await,
+        ContainerAction::Attach(flags) => return session::attach(client, &flags).await,
+        ContainerAction::Start(flags) => return session::start(client, &flags).await,
+        ContainerAction::Stop(flags) => stop(client, "/containers/{}/stop", &flags).await?,
+        ContainerAction::Restart(flags) => stop(client, "/containers/{}/restart", &flags).await?,
+        ContainerAction::Kill(flags) => kill(client, &flags).await?,
+        ContainerAction::Pause(names) => for_each(client, &names.containers, post("/containers/{}/pause")).await?,
+        ContainerAction::Unpause(names) => for_each(client, &names.containers, post("/containers/{}/unpause")).await?,
+        ContainerAction::Wait(names) => wait(client, &names).await?,
+        ContainerAction::Rm(flags) => remove(client, &flags).await?,
+        ContainerAction::Rename(flags) => rename(client, &flags).await?,
+        ContainerAction::Update(flags) => update(client, &flags).await?,
+        ContainerAction::Logs(flags) => show::logs(client, &flags).await?,
+        ContainerAction::Cp(flags) => copy::run(client, &flags).await?,
+        ContainerAction::Diff(flags) => files::diff(client, &flags).await?,
+        ContainerAction::Commit(flags) => files::commit(client, &flags).await?,
+        ContainerAction::Export(flags) => files::export(client, &flags).await?,
+        ContainerAction::Port(flags) => show::port(client, &flags).await?,
+        ContainerAction::Top(flags) => show::top(client, &flags).await?,
+        ContainerAction::Stats(flags) => stats::run(client, &flags).await?,
     }
+    Ok(Exit::Done)
 }
 
-async fn inspect_all(client: &DockerClient, flags: &ContainerInspectFlags) -> anyhow::Result<Exit> {
-    let mut found = Vec::new();
-    for name in &flags.names.containers {
-        found.push(inspect(client, name, flags.size).await);
-    }
-    flags.inspect.show(found, NullFields::Keep)?;
-    Ok(Exit::Done)
+async fn inspect_all(client: &DockerClient, flags: &ContainerInspectFlags) -> anyhow::Result<()> {
+    let found = in_turn(flags.names.containers.iter().map(|name| inspect(client, name, flags.size))).await;
+    flags.inspect.show(found, NullFields::Keep)
 }
 
 /// Returns the daemon's description of a container.

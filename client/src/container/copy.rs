@@ -9,6 +9,7 @@ use std::io::{self, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
 use hyper::{Method, StatusCode};
 use skep_wire::bodies::PathHeader;
@@ -18,7 +19,6 @@ use crate::docker::spellings::UnpackedPaths;
 use crate::docker::transfer::{archive_body, archive_reader, save};
 use crate::docker::{ApiRequest, DockerClient};
 use crate::error::usage;
-use crate::exit::Exit;
 use crate::format::units::decimal_size;
 use crate::output::print_to_stderr;
 
@@ -92,7 +92,7 @@ fn is_directory(file: &PathHeader) -> bool {
 /// # Errors
 /// If a file cannot be read or written. Also if both arguments are local paths, or if both are
 /// paths in containers.
-pub(super) async fn run(client: &DockerClient, flags: &CopyFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run(client: &DockerClient, flags: &CopyFlags) -> anyhow::Result<()> {
     let (bytes, destination) = match (CopyEnd::read(&flags.source), CopyEnd::read(&flags.destination)) {
         (CopyEnd::Container(container, path), CopyEnd::Local(local)) => {
             (copy_out(client, flags, (container, path), local).await?, local.to_owned())
@@ -112,7 +112,7 @@ pub(super) async fn run(client: &DockerClient, flags: &CopyFlags) -> anyhow::Res
     if !flags.quiet && destination != "-" {
         print_to_stderr(&format!("Successfully copied {} to {destination}", decimal_size(bytes)))?;
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// Returns the description of a file, or `None` if the file does not exist.
@@ -126,7 +126,7 @@ async fn stat(client: &DockerClient, container: &str, path: &str) -> anyhow::Res
         }
         answer => answer?,
     };
-    let header = answer.headers().get(PATH_HEADER).and_then(|text| from_base64(text.as_bytes()));
+    let header = answer.headers().get(PATH_HEADER).and_then(|text| BASE64_STANDARD.decode(text).ok());
     let stat = header.and_then(|text| serde_json::from_slice(&text).ok());
     stat.map(Some).with_context(|| format!("read the daemon's description of {container}:{path}"))
 }
@@ -297,29 +297,6 @@ fn split_path(path: &str) -> anyhow::Result<(String, String)> {
     Ok((if dir.is_empty() { "/".to_owned() } else { dir.to_owned() }, name.to_owned()))
 }
 
-/// Decodes base64 with padding.
-fn from_base64(text: &[u8]) -> Option<Vec<u8>> {
-    let digit = |byte: u8| match byte {
-        b'A'..=b'Z' => Some(byte - b'A'),
-        b'a'..=b'z' => Some(byte - b'a' + 26),
-        b'0'..=b'9' => Some(byte - b'0' + 52),
-        b'+' | b'-' => Some(62),
-        b'/' | b'_' => Some(63),
-        _ => None,
-    };
-    let mut bytes = Vec::new();
-    let (mut bits, mut count) = (0_u32, 0);
-    for byte in text.iter().copied().take_while(|byte| *byte != b'=') {
-        bits = (bits << 6) | u32::from(digit(byte)?);
-        count += 6;
-        if count >= 8 {
-            count -= 8;
-            bytes.push(u8::try_from((bits >> count) & 0xff).ok()?);
-        }
-    }
-    Some(bytes)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -342,9 +319,8 @@ mod tests {
     #[test]
     fn directory_information_from_the_daemon_is_decoded() {
         let header = b"eyJuYW1lIjoidG1wIiwic2l6ZSI6NDA5NiwibW9kZSI6MjE0ODUzMjczNSwibXRpbWUiOiIyMDI0LTAxLTAxVDAwOjAwOjAwWiIsImxpbmtUYXJnZXQiOiIifQ==";
-        let stat: PathHeader = serde_json::from_slice(&from_base64(header).unwrap()).unwrap();
+        let stat: PathHeader = serde_json::from_slice(&BASE64_STANDARD.decode(header).unwrap()).unwrap();
         assert!(is_directory(&stat) && stat.link_target.is_empty());
-        assert_eq!(from_base64(b"!"), None);
     }
 
     #[test]

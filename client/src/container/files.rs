@@ -9,7 +9,6 @@ use skep_wire::registry::parse_reference;
 
 use crate::docker::transfer::{check_output, save};
 use crate::docker::{ApiRequest, DockerClient};
-use crate::exit::Exit;
 use crate::output::print;
 
 /// Flags of `diff`.
@@ -58,33 +57,32 @@ pub(crate) struct CommitFlags {
 ///
 /// # Errors
 /// If the container does not exist.
-pub(super) async fn diff(client: &DockerClient, flags: &DiffFlags) -> anyhow::Result<Exit> {
+pub(super) async fn diff(client: &DockerClient, flags: &DiffFlags) -> anyhow::Result<()> {
     let changes: Option<Vec<FileChange>> =
         client.json(ApiRequest::get("/containers/{}/changes", &flags.container)).await?;
     let line = |change: &FileChange| {
         let letter = ["C", "A", "D"].get(usize::from(change.kind)).unwrap_or(&"?");
         format!("{letter} {}\n", escape_line(&change.path))
     };
-    print(&changes.iter().flatten().map(line).collect::<String>())?;
-    Ok(Exit::Done)
+    print(&changes.iter().flatten().map(line).collect::<String>())
 }
 
 /// Writes the files of a container as a tar archive.
 ///
 /// # Errors
 /// If the container does not exist, or if the archive cannot be written.
-pub(super) async fn export(client: &DockerClient, flags: &ExportFlags) -> anyhow::Result<Exit> {
+pub(super) async fn export(client: &DockerClient, flags: &ExportFlags) -> anyhow::Result<()> {
     check_output(flags.output.as_deref())?;
     let answer = client.send(ApiRequest::get("/containers/{}/export", &flags.container)).await?;
     save(answer, flags.output.as_deref()).await?;
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// Creates an image from the files of a container, and prints the id of the image.
 ///
 /// # Errors
 /// If the name of the image or an instruction is invalid.
-pub(super) async fn commit(client: &DockerClient, flags: &CommitFlags) -> anyhow::Result<Exit> {
+pub(super) async fn commit(client: &DockerClient, flags: &CommitFlags) -> anyhow::Result<()> {
     let mut request = ApiRequest::post("/commit", "").with("container", &flags.container);
     if let Some(image) = &flags.image {
         let name = parse_reference(image)?;
@@ -96,6 +94,5 @@ pub(super) async fn commit(client: &DockerClient, flags: &CommitFlags) -> anyhow
     request = request.with_non_empty("author", &flags.author).with_non_empty("comment", &flags.message);
     request = if flags.pause { request } else { request.with("pause", "0") };
     let committed: ContainerCommitted = client.json(request).await?;
-    print(&format!("{}\n", committed.id))?;
-    Ok(Exit::Done)
+    print(&format!("{}\n", committed.id))
 }

@@ -8,7 +8,6 @@ use super::create::{ResourceFlags, restart_policy};
 use crate::docker::error::sentence;
 use crate::docker::{ApiRequest, DockerClient};
 use crate::error::{all, usage};
-use crate::exit::Exit;
 use crate::output::{print, print_to_stderr};
 
 /// Maximum number of containers that a command handles at the same time. The other containers wait.
@@ -89,7 +88,7 @@ pub(super) async fn for_each(
     client: &DockerClient,
     names: &[String],
     request: impl Fn(&str) -> ApiRequest,
-) -> anyhow::Result<Exit> {
+) -> anyhow::Result<()> {
     let calls = names.iter().map(|name| {
         let request = request(name);
         async move { (name, client.call(request).await) }
@@ -101,15 +100,14 @@ pub(super) async fn for_each(
             Err(error) => errors.push(error),
         }
     }
-    all(errors)?;
-    Ok(Exit::Done)
+    all(errors)
 }
 
 /// Stops or restarts containers. `path` is the path of the API call.
 ///
 /// # Errors
 /// Same as [`for_each`].
-pub(super) async fn stop(client: &DockerClient, path: &str, flags: &StopFlags) -> anyhow::Result<Exit> {
+pub(super) async fn stop(client: &DockerClient, path: &str, flags: &StopFlags) -> anyhow::Result<()> {
     let timeout = flags.timeout.map(|seconds| seconds.to_string()).unwrap_or_default();
     let request =
         |name: &str| ApiRequest::post(path, name).with_non_empty("signal", &flags.signal).with_non_empty("t", &timeout);
@@ -120,7 +118,7 @@ pub(super) async fn stop(client: &DockerClient, path: &str, flags: &StopFlags) -
 ///
 /// # Errors
 /// Same as [`for_each`].
-pub(super) async fn kill(client: &DockerClient, flags: &KillFlags) -> anyhow::Result<Exit> {
+pub(super) async fn kill(client: &DockerClient, flags: &KillFlags) -> anyhow::Result<()> {
     let request = |name: &str| ApiRequest::post("/containers/{}/kill", name).with_non_empty("signal", &flags.signal);
     for_each(client, &flags.names.containers, request).await
 }
@@ -129,7 +127,7 @@ pub(super) async fn kill(client: &DockerClient, flags: &KillFlags) -> anyhow::Re
 ///
 /// # Errors
 /// Same as [`for_each`].
-pub(super) async fn remove(client: &DockerClient, flags: &RemoveFlags) -> anyhow::Result<Exit> {
+pub(super) async fn remove(client: &DockerClient, flags: &RemoveFlags) -> anyhow::Result<()> {
     let request = |name: &str| {
         let request = ApiRequest::new(hyper::Method::DELETE, "/containers/{}", name);
         request.with_flag("force", flags.force).with_flag("v", flags.volumes)
@@ -141,16 +139,16 @@ pub(super) async fn remove(client: &DockerClient, flags: &RemoveFlags) -> anyhow
 ///
 /// # Errors
 /// If the name is invalid or in use.
-pub(super) async fn rename(client: &DockerClient, flags: &RenameFlags) -> anyhow::Result<Exit> {
+pub(super) async fn rename(client: &DockerClient, flags: &RenameFlags) -> anyhow::Result<()> {
     client.call(ApiRequest::post("/containers/{}/rename", &flags.container).with("name", &flags.name)).await?;
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// Waits until containers exit, and prints their exit codes in the order of the command line.
 ///
 /// # Errors
 /// If a container does not exist. The errors of all containers are joined.
-pub(super) async fn wait(client: &DockerClient, names: &ContainerArguments) -> anyhow::Result<Exit> {
+pub(super) async fn wait(client: &DockerClient, names: &ContainerArguments) -> anyhow::Result<()> {
     let calls =
         names.containers.iter().map(|name| client.json::<Waited>(ApiRequest::post("/containers/{}/wait", name)));
     let (mut results, mut errors) = (stream::iter(calls).buffered(PARALLEL_MAX), Vec::new());
@@ -160,8 +158,7 @@ pub(super) async fn wait(client: &DockerClient, names: &ContainerArguments) -> a
             Err(error) => errors.push(error),
         }
     }
-    all(errors)?;
-    Ok(Exit::Done)
+    all(errors)
 }
 
 impl UpdateFlags {
@@ -179,7 +176,7 @@ impl UpdateFlags {
 ///
 /// # Errors
 /// If a limit is invalid. The errors of all containers are joined.
-pub(super) async fn update(client: &DockerClient, flags: &UpdateFlags) -> anyhow::Result<Exit> {
+pub(super) async fn update(client: &DockerClient, flags: &UpdateFlags) -> anyhow::Result<()> {
     let (body, mut errors) = (flags.body()?, Vec::new());
     for name in &flags.names.containers {
         match client.json::<Updated>(ApiRequest::post("/containers/{}/update", name).json(&body)).await {
@@ -192,8 +189,7 @@ pub(super) async fn update(client: &DockerClient, flags: &UpdateFlags) -> anyhow
             Err(error) => errors.push(error),
         }
     }
-    all(errors)?;
-    Ok(Exit::Done)
+    all(errors)
 }
 
 #[cfg(test)]

@@ -7,7 +7,6 @@ use skep_wire::bodies::ContainerSummary;
 
 use super::ports::port_text;
 use crate::docker::{ApiRequest, DockerClient};
-use crate::exit::Exit;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::{ago, decimal_size, ellipsis, short_id};
@@ -61,7 +60,7 @@ pub(crate) fn name(container: &ContainerSummary) -> String {
 ///
 /// # Errors
 /// If a flag is invalid or the daemon returns an error.
-pub(crate) async fn run(client: &DockerClient, flags: &ContainersFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn run(client: &DockerClient, flags: &ContainersFlags) -> anyhow::Result<()> {
     let filters = flags.list.filters(&skep_wire::bodies::CONTAINER_FILTERS)?;
     let last = if flags.latest { Some(1) } else { flags.last };
     let limit = last.map(|number| number.to_string()).unwrap_or_default();
@@ -74,7 +73,7 @@ pub(crate) async fn run(client: &DockerClient, flags: &ContainersFlags) -> anyho
     } else {
         flags.list.show(&listing)?;
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// Returns the table of containers. The daemon has already sorted them, with the newest first.

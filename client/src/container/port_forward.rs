@@ -21,7 +21,6 @@ use crate::connect::Daemon;
 use crate::docker::ApiRequest;
 use crate::docker::tunnel::TaskTunnel;
 use crate::error::message;
-use crate::exit::Exit;
 use crate::output::{print, print_to_stderr};
 
 /// Further connections wait. The limit leaves half of a token's tunnels to other commands.
@@ -62,7 +61,7 @@ impl FromStr for ForwardedPort {
 ///
 /// # Errors
 /// If the user cannot enter a task of the service, or if the local port cannot be opened.
-pub(crate) async fn port_forward(daemon: &Daemon, flags: &PortForwardFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn port_forward(daemon: &Daemon, flags: &PortForwardFlags) -> anyhow::Result<()> {
     let PortForwardFlags { service, ports: ForwardedPort { local, remote } } = flags;
     let tunnel = find_task(daemon, service).await?;
     let request = ApiRequest::get(PATH, &tunnel.container());

@@ -272,8 +272,8 @@ pub(super) async fn attach(client: &DockerClient, flags: &AttachCommandFlags) ->
 /// If a container cannot be started.
 pub(super) async fn start(client: &DockerClient, flags: &StartFlags) -> anyhow::Result<Exit> {
     if !flags.attach && !flags.interactive {
-        return super::life::for_each(client, &flags.containers, |name| ApiRequest::post("/containers/{}/start", name))
-            .await;
+        super::life::for_each(client, &flags.containers, |name| ApiRequest::post("/containers/{}/start", name)).await?;
+        return Ok(Exit::Done);
     }
     let [name] = &flags.containers[..] else {
         return Err(usage(

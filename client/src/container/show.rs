@@ -10,7 +10,6 @@ use skep_wire::bodies::{ContainerInspect, PortBinding, ProcessTable};
 use crate::connect::Daemon;
 use crate::docker::output::print_body;
 use crate::docker::{ApiRequest, DockerClient};
-use crate::exit::Exit;
 use crate::flags::since::since as parse_time;
 use crate::format::table::align_wide;
 use crate::log::LogFlags;
@@ -60,7 +59,7 @@ pub(crate) struct ContainerLogsFlags {
 ///
 /// # Errors
 /// If there is no such task or service, or if the stream breaks.
-pub(super) async fn service_logs(daemon: &Daemon, flags: &ContainerLogsFlags) -> anyhow::Result<Exit> {
+pub(super) async fn service_logs(daemon: &Daemon, flags: &ContainerLogsFlags) -> anyhow::Result<()> {
     let until = flags.until.as_deref().map(|text| parse_time(text, now(), &zone())).transpose()?;
     let style = ServiceLogStyle::plain(flags.log.clone(), until);
     print_logs(daemon, &style, std::slice::from_ref(&flags.container)).await
@@ -74,7 +73,7 @@ type InspectedPorts = BTreeMap<String, Option<Vec<PortBinding>>>;
 ///
 /// # Errors
 /// If the container does not exist, or if the given port is not published.
-pub(super) async fn port(client: &DockerClient, flags: &PortFlags) -> anyhow::Result<Exit> {
+pub(super) async fn port(client: &DockerClient, flags: &PortFlags) -> anyhow::Result<()> {
     let name = &flags.container;
     let container: ContainerInspect = client.json(ApiRequest::get("/containers/{}/json", name)).await?;
     let lines = port_lines(&container.network_settings.ports, flags.port.as_deref());
@@ -82,10 +81,7 @@ pub(super) async fn port(client: &DockerClient, flags: &PortFlags) -> anyhow::Re
         Some(port) if lines.is_empty() => {
             Err(anyhow!("it is not published")).with_context(|| format!("find port {port} of {name}"))
         }
-        _ => {
-            print(&lines)?;
-            Ok(Exit::Done)
-        }
+        _ => print(&lines),
     }
 }
 
@@ -106,20 +102,19 @@ fn port_lines(ports: &InspectedPorts, wanted: Option<&str>) -> String {
 ///
 /// # Errors
 /// If the container is not running, or if a `ps` option is unknown.
-pub(super) async fn top(client: &DockerClient, flags: &TopFlags) -> anyhow::Result<Exit> {
+pub(super) async fn top(client: &DockerClient, flags: &TopFlags) -> anyhow::Result<()> {
     let request = ApiRequest::get("/containers/{}/top", &flags.container);
     let table: ProcessTable = client.json(request.with_non_empty("ps_args", &flags.options.join(" "))).await?;
     let cells = |line: Vec<String>| line.iter().map(|cell| escape_line(cell)).collect();
     let lines: Vec<Vec<String>> = [table.titles].into_iter().chain(table.processes).map(cells).collect();
-    print(&align_wide(&lines))?;
-    Ok(Exit::Done)
+    print(&align_wide(&lines))
 }
 
 /// Prints the log of a container.
 ///
 /// # Errors
 /// If the container does not exist or its log cannot be read.
-pub(super) async fn logs(client: &DockerClient, flags: &ContainerLogsFlags) -> anyhow::Result<Exit> {
+pub(super) async fn logs(client: &DockerClient, flags: &ContainerLogsFlags) -> anyhow::Result<()> {
     let options = flags.log.options(now(), &zone())?;
     let tail = if options.tail < 0 { "all".to_owned() } else { options.tail.to_string() };
     let since = if options.since == 0 { String::new() } else { seconds(options.since) };
@@ -128,8 +123,7 @@ pub(super) async fn logs(client: &DockerClient, flags: &ContainerLogsFlags) -> a
     let request = ApiRequest::get("/containers/{}/logs", &flags.container).with("stdout", "1").with("stderr", "1");
     let request = request.with("tail", &tail).with_non_empty("since", &since).with_flag("follow", options.follow);
     let request = request.with_flag("timestamps", flags.log.timestamps).with_flag("details", flags.details);
-    print_body(client.send(request.with_non_empty("until", &until)).await?).await?;
-    Ok(Exit::Done)
+    print_body(client.send(request.with_non_empty("until", &until)).await?).await
 }
 
 /// Converts milliseconds to fractional seconds, the format that the API expects.

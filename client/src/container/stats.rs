@@ -12,7 +12,6 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::docker::{ApiRequest, DockerClient};
 use crate::error::{all, split_results};
-use crate::exit::Exit;
 use crate::format::table::{Column, Format, Listing};
 use crate::format::template::Row;
 use crate::format::units::{binary_size, decimal_size, short_id};
@@ -107,15 +106,14 @@ fn listing<'a>(samples: impl Iterator<Item = &'a Stats>, whole: bool) -> Listing
 ///
 /// # Errors
 /// If a container does not exist, or if the format is invalid.
-pub(super) async fn run(client: &DockerClient, flags: &StatsFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run(client: &DockerClient, flags: &StatsFlags) -> anyhow::Result<()> {
     let format = Format::parse(flags.format.as_deref())?;
     let names = if flags.containers.is_empty() { running(client, flags.all).await? } else { flags.containers.clone() };
     if flags.no_stream {
         let calls = names.iter().map(|name| client.json::<Stats>(request(name).with("stream", "0")));
         let (samples, errors) = split_results(join_all(calls).await);
         print_exact(&listing(samples.iter(), flags.no_trunc).render(&format, false)?)?;
-        all(errors)?;
-        return Ok(Exit::Done);
+        return all(errors);
     }
     follow(client, flags, &format, names).await
 }
@@ -133,12 +131,7 @@ async fn running(client: &DockerClient, all: bool) -> anyhow::Result<Vec<String>
 
 /// Shows the newest sample of each container once per second. If the user gave no container names,
 /// containers that start later are shown too.
-async fn follow(
-    client: &DockerClient,
-    flags: &StatsFlags,
-    format: &Format,
-    names: Vec<String>,
-) -> anyhow::Result<Exit> {
+async fn follow(client: &DockerClient, flags: &StatsFlags, format: &Format, names: Vec<String>) -> anyhow::Result<()> {
     let (sender, mut samples) = mpsc::channel(SAMPLES_MAX);
     // The newest sample of each container. `None` means that no sample has arrived yet.
     let mut newest: BTreeMap<String, Option<Stats>> = BTreeMap::new();
@@ -160,7 +153,7 @@ async fn follow(
         print_exact(&text)?;
                         if !flags.containers.is_empty() {
                             if newest.is_empty() {
-                                return Ok(Exit::Done);
+                                return Ok(());
                             }
                             continue;
                         }

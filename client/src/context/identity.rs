@@ -52,15 +52,13 @@ pub(super) fn token_of(
     scope: CommandScope,
 ) -> anyhow::Result<BearerToken> {
     let identity = if scope == CommandScope::Completion { None } else { pipeline_identity(rule)? };
-    let mut login = None;
-    if let Some(identity) = identity {
-        block_on(async {
-            let reply = exchange(rule, context, Proof::IdentityToken(identity)).await?;
-            login = Some((reply.text, reply.token.unwrap_or_default().expires_at));
-            Ok(Exit::Done)
-        })?;
-    }
-    let (text, end) = login.map_or_else(|| stored_login(rule)?.ok_or_else(|| no_identity(rule)), Ok)?;
+    let (text, end) = match identity {
+        Some(identity) => {
+            let reply = block_on(exchange(rule, context, Proof::IdentityToken(identity)))?;
+            (reply.text, reply.token.unwrap_or_default().expires_at)
+        }
+        None => stored_login(rule)?.ok_or_else(|| no_identity(rule))?,
+    };
     LOGIN_END.get_or_init(|| end);
     parse_token(&text)
 }

@@ -10,4 +10,5 @@ pub(crate) mod mounts;
 pub(crate) mod placement;
 pub(crate) mod ports;
 pub(crate) mod since;
+pub(crate) mod values;
 pub(crate) mod words;

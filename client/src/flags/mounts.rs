@@ -1,7 +1,8 @@
 //! Parses the values of `--volume` and `--mount`. This file does no I/O.
 
-use std::path::{Component, Path, PathBuf};
+use std::path::Path;
 
+use skep_common::path::clean_path;
 use skep_wire::bodies::{BindOptions, MountRequest, TmpfsOptions, VolumeDriver, VolumeOptions};
 
 use super::limits::signed;
@@ -14,25 +15,10 @@ pub(crate) fn absolute_source(text: &str, current_dir: &Path) -> String {
     let (source, rest) = text.split_once(':').unwrap_or((text, ""));
     let is_relative = [".", ".."].contains(&source) || source.starts_with("./") || source.starts_with("../");
     if is_relative && !rest.is_empty() {
-        format!("{}:{rest}", normalized(&current_dir.join(source)).display())
+        format!("{}:{rest}", clean_path(&current_dir.join(source).to_string_lossy()))
     } else {
         text.to_owned()
     }
-}
-
-/// Removes `.` and `..` from an absolute path.
-fn normalized(path: &Path) -> PathBuf {
-    let mut clean = PathBuf::new();
-    for component in path.components() {
-        match component {
-            Component::CurDir => {}
-            Component::ParentDir => {
-                clean.pop();
-            }
-            other => clean.push(other),
-        }
-    }
-    clean
 }
 
 /// Parses a value of `--mount`, such as `type=bind,source=/srv,target=/data,readonly`.

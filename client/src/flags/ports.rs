@@ -124,7 +124,7 @@ fn address(text: &str) -> Result<IpAddr, String> {
     bare.unwrap_or(text).parse().map_err(|_| format!("{text:?} is not an IP address"))
 }
 
-fn range(text: &str) -> Result<RangeInclusive<u16>, String> {
+pub(crate) fn range(text: &str) -> Result<RangeInclusive<u16>, String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (number(first)?, number(last)?);
     if first <= last { Ok(first..=last) } else { Err(format!("the range {text} ends before it begins")) }
@@ -152,23 +152,13 @@ fn mode_of(word: &str) -> Result<PublishMode, String> {
     }
 }
 
-/// Returns the name of a protocol.
-pub(crate) fn protocol_word(protocol: Protocol) -> &'static str {
-    match protocol {
-        Protocol::Tcp => "tcp",
-        Protocol::Udp => "udp",
-        Protocol::Sctp => "sctp",
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn parsed(text: &str) -> Vec<String> {
         let mode_word = |mode| if mode == PublishMode::Host { "host" } else { "ingress" };
-        let one =
-            |p: PortConfig| format!("{}:{}/{}/{}", p.published, p.target, protocol_word(p.protocol), mode_word(p.mode));
+        let one = |p: PortConfig| format!("{}:{}/{}/{}", p.published, p.target, p.protocol, mode_word(p.mode));
         ports(text).unwrap().into_iter().map(one).collect()
     }
 

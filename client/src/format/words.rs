@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use skep_proto::model::Moment;
+use skep_proto::model::{Moment, PortConfig};
 
 use super::units::{ellipsis, human_duration};
 
@@ -58,44 +58,30 @@ pub(crate) fn job_replicas(running: u64, desired: u64, completed: u64, total: u6
     format!("{running}/{desired} ({completed}/{total} completed)")
 }
 
-/// A published port of a service or task.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct DisplayPort {
-    /// `tcp`, `udp` or `sctp`.
-    pub(crate) protocol: String,
-    /// The address on which the port is open. `None` means all addresses.
-    pub(crate) address: Option<IpAddr>,
-    /// Whether the port admits only the nodes and private networks.
-    pub(crate) is_private: bool,
-    /// Published port on the nodes.
-    pub(crate) published: u16,
-    /// Port in the container.
-    pub(crate) target: u16,
-}
-
 /// Returns the text for the column `Ports`, such as `*:80->80/tcp`. Consecutive ports are shown as
 /// a range: `*:8000-8002->80-82/tcp`.
-pub(crate) fn ports(ports: &[DisplayPort]) -> String {
-    let mut sorted: Vec<&DisplayPort> = ports.iter().collect();
-    sorted.sort();
-    sorted.dedup();
+pub(crate) fn ports(ports: &[PortConfig]) -> String {
+    let mut sorted: Vec<&PortConfig> = ports.iter().collect();
+    let shown = |it: &PortConfig| (it.protocol.to_string(), it.bind_address, it.is_private, it.published, it.target);
+    sorted.sort_by_key(|port| shown(port));
+    sorted.dedup_by_key(|port| shown(port));
     let runs: Vec<String> = sorted.chunk_by(|left, right| follows(left, right)).filter_map(run_text).collect();
     runs.join(", ")
 }
 
-fn follows(left: &DisplayPort, right: &DisplayPort) -> bool {
+fn follows(left: &PortConfig, right: &PortConfig) -> bool {
     left.protocol == right.protocol
-        && (left.address, left.is_private) == (right.address, right.is_private)
+        && (left.bind_address, left.is_private) == (right.bind_address, right.is_private)
         && left.published.checked_add(1) == Some(right.published)
         && left.target.checked_add(1) == Some(right.target)
 }
 
-fn run_text(run: &[&DisplayPort]) -> Option<String> {
+fn run_text(run: &[&PortConfig]) -> Option<String> {
     let (first, last) = (run.first()?, run.last()?);
     let range = |from: u16, to: u16| if from == to { from.to_string() } else { format!("{from}-{to}") };
     let published = range(first.published, last.published);
     let target = range(first.target, last.target);
-    let address = match first.address {
+    let address = match first.bind_address {
         None if first.is_private => "private".to_owned(),
         None => "*".to_owned(),
         Some(IpAddr::V4(address)) => address.to_string(),
@@ -121,6 +107,9 @@ pub(crate) fn created_at(moment: Moment) -> String {
 
 #[cfg(test)]
 mod tests {
+    use skep_proto::model::Protocol::{Tcp, Udp};
+    use skep_proto::model::PublishMode;
+
     use super::*;
 
     #[test]
@@ -159,21 +148,18 @@ mod tests {
 
     #[test]
     fn consecutive_ports_are_shown_as_a_range() {
-        let port = |protocol: &str, published, target| DisplayPort {
-            protocol: protocol.to_owned(),
-            address: None,
+        let port = |protocol, published, target| PortConfig {
             is_private: target == 5_432,
-            published,
-            target,
+            ..PortConfig::new(protocol, target, published, PublishMode::Ingress)
         };
         let cases = [
             (vec![], ""),
-            (vec![port("tcp", 80, 80)], "*:80->80/tcp"),
-            (vec![port("tcp", 5_432, 5_432), port("tcp", 5_433, 5_433)], "*:5433->5433/tcp, private:5432->5432/tcp"),
-            (vec![port("tcp", 8_001, 81), port("tcp", 8_000, 80), port("tcp", 8_002, 82)], "*:8000-8002->80-82/tcp"),
-            (vec![port("tcp", 80, 80), port("tcp", 81, 90)], "*:80->80/tcp, *:81->90/tcp"),
-            (vec![port("udp", 53, 53), port("tcp", 53, 53)], "*:53->53/tcp, *:53->53/udp"),
-            (vec![port("tcp", 65_535, 65_535)], "*:65535->65535/tcp"),
+            (vec![port(Tcp, 80, 80)], "*:80->80/tcp"),
+            (vec![port(Tcp, 5_432, 5_432), port(Tcp, 5_433, 5_433)], "*:5433->5433/tcp, private:5432->5432/tcp"),
+            (vec![port(Tcp, 8_001, 81), port(Tcp, 8_000, 80), port(Tcp, 8_002, 82)], "*:8000-8002->80-82/tcp"),
+            (vec![port(Tcp, 80, 80), port(Tcp, 81, 90)], "*:80->80/tcp, *:81->90/tcp"),
+            (vec![port(Udp, 53, 53), port(Tcp, 53, 53)], "*:53->53/tcp, *:53->53/udp"),
+            (vec![port(Tcp, 65_535, 65_535)], "*:65535->65535/tcp"),
         ];
         for (list, text) in cases {
             assert_eq!(ports(&list), text);
@@ -182,12 +168,9 @@ mod tests {
 
     #[test]
     fn port_column_shows_the_bind_address() {
-        let port = |address: &str, published| DisplayPort {
-            protocol: "tcp".to_owned(),
-            address: address.parse().ok(),
-            is_private: false,
-            published,
-            target: published,
+        let port = |address: &str, published| PortConfig {
+            bind_address: address.parse().ok(),
+            ..PortConfig::new(Tcp, published, published, PublishMode::Ingress)
         };
         assert_eq!(
             ports(&[port("", 80), port("127.0.0.1", 81), port("::1", 82)]),

@@ -10,7 +10,6 @@ use skep_proto::pb::{self, TimelineKind};
 
 use super::{client, print_warnings, time_of};
 use crate::connect::Daemon;
-use crate::exit::Exit;
 use crate::output::{print_exact, print_to_stderr, zone};
 
 /// Flags of `timeline`.
@@ -34,7 +33,7 @@ pub(crate) struct TimelineFlags {
 }
 
 /// Prints what has happened, oldest first.
-pub(crate) async fn run(daemon: &Daemon, flags: TimelineFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn run(daemon: &Daemon, flags: TimelineFlags) -> anyhow::Result<()> {
     let query = pb::HistoryQuery {
         since: time_of(flags.since.as_deref())?,
         until: time_of(flags.until.as_deref())?,
@@ -54,7 +53,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: TimelineFlags) -> anyhow::Result
     if is_empty && flags.format.is_none() {
         print_to_stderr("No events in this time. `--since 30d` shows all that the managers remember.")?;
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 fn kind_word(event: &pb::TimelineEvent) -> String {

@@ -13,8 +13,7 @@ use crate::build::{self, BuildFlags};
 use crate::connect::Daemon;
 use crate::deferred::Deferred;
 use crate::docker::{ApiRequest, DockerClient};
-use crate::error::{all, split_results};
-use crate::exit::Exit;
+use crate::error::{all, in_turn, split_results};
 use crate::list::{InspectFlags, NullFields};
 use crate::output::print;
 use crate::prune::{PruneAllFlags, prune_images};
@@ -86,7 +85,7 @@ pub(crate) struct TagFlags {
 ///
 /// # Errors
 /// Returns the error of the subcommand.
-pub(crate) async fn run(daemon: &Daemon, command: ImageCommand) -> anyhow::Result<Exit> {
+pub(crate) async fn run(daemon: &Daemon, command: ImageCommand) -> anyhow::Result<()> {
     match command {
         ImageCommand::Build(flags) => build::run(daemon.docker(), &flags).await,
         ImageCommand::History(flags) => history(daemon.docker(), &flags).await,
@@ -103,13 +102,9 @@ pub(crate) async fn run(daemon: &Daemon, command: ImageCommand) -> anyhow::Resul
     }
 }
 
-async fn inspect_all(client: &DockerClient, flags: &ImageInspectFlags) -> anyhow::Result<Exit> {
-    let mut found = Vec::new();
-    for name in &flags.images {
-        found.push(inspect(client, name).await);
-    }
-    flags.inspect.show(found, NullFields::Keep)?;
-    Ok(Exit::Done)
+async fn inspect_all(client: &DockerClient, flags: &ImageInspectFlags) -> anyhow::Result<()> {
+    let found = in_turn(flags.images.iter().map(|name| inspect(client, name))).await;
+    flags.inspect.show(found, NullFields::Keep)
 }
 
 /// Returns the daemon's description of an image.
@@ -124,13 +119,9 @@ pub(crate) async fn inspect(client: &DockerClient, name: &str) -> anyhow::Result
 ///
 /// # Errors
 /// If an image does not exist or is in use. The errors of all images are joined.
-pub(crate) async fn remove(daemon: &Daemon, flags: &ImageRemoveFlags) -> anyhow::Result<Exit> {
-    let mut results = Vec::new();
-    for word in &flags.images {
-        results.push(remove_one(daemon, word, flags.force).await);
-    }
-    all(split_results(results).1)?;
-    Ok(Exit::Done)
+pub(crate) async fn remove(daemon: &Daemon, flags: &ImageRemoveFlags) -> anyhow::Result<()> {
+    let results = in_turn(flags.images.iter().map(|word| remove_one(daemon, word, flags.force))).await;
+    all(split_results(results).1)
 }
 
 async fn remove_one(daemon: &Daemon, word: &str, force: bool) -> anyhow::Result<()> {
@@ -143,7 +134,7 @@ async fn remove_one(daemon: &Daemon, word: &str, force: bool) -> anyhow::Result<
 ///
 /// # Errors
 /// If the image does not exist, or if the new name is invalid.
-pub(crate) async fn tag(daemon: &Daemon, flags: TagFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn tag(daemon: &Daemon, flags: TagFlags) -> anyhow::Result<()> {
     daemon.local().tag_image(pb::TagImageRequest { source: flags.source, target: flags.target }).await?;
-    Ok(Exit::Done)
+    Ok(())
 }

@@ -6,7 +6,6 @@ use skep_proto::model::Moment;
 use skep_wire::bodies::HistoryItem;
 
 use crate::docker::{ApiRequest, DockerClient};
-use crate::exit::Exit;
 use crate::format::table::{Column, Format, Listing};
 use crate::format::template::Row;
 use crate::format::units::{ago, decimal_size, ellipsis, short_id};
@@ -46,12 +45,11 @@ const COLUMNS: [Column; 5] = [
 ///
 /// # Errors
 /// If the image does not exist.
-pub(crate) async fn run(client: &DockerClient, flags: &HistoryFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn run(client: &DockerClient, flags: &HistoryFlags) -> anyhow::Result<()> {
     let format = Format::parse(flags.format.as_deref())?;
     let entries: Vec<HistoryItem> = client.json(ApiRequest::get("/images/{}/history", &flags.image)).await?;
     let rows = entries.iter().map(|entry| row(entry, flags.no_trunc, now())).collect();
-    print_exact(&Listing { columns: &COLUMNS, rows, id_field: "ID" }.render(&format, flags.quiet)?)?;
-    Ok(Exit::Done)
+    print_exact(&Listing { columns: &COLUMNS, rows, id_field: "ID" }.render(&format, flags.quiet)?)
 }
 
 fn row(entry: &HistoryItem, whole: bool, now: Moment) -> Row {

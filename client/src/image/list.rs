@@ -1,7 +1,5 @@
 //! The `image ls` command.
 
-use std::time::Duration;
-
 use clap::Args;
 use jiff::Timestamp;
 use serde_json::json;
@@ -10,7 +8,6 @@ use skep_proto::pb;
 use skep_wire::build::pattern::Wildcard;
 
 use crate::connect::Daemon;
-use crate::exit::Exit;
 use crate::format::filter::ListFilters;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
@@ -58,7 +55,7 @@ const COLUMNS_WITH_DIGEST: [Column; 6] =
 ///
 /// # Errors
 /// If a flag is invalid or the daemon returns an error.
-pub(crate) async fn run(daemon: &Daemon, flags: &ImagesFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn run(daemon: &Daemon, flags: &ImagesFlags) -> anyhow::Result<()> {
     let filters = flags.list.filters(&FILTERS)?;
     let images = collect(daemon.local().list_images(pb::ListImagesRequest {}).await?.into_inner()).await?;
     let mut listing = listing(&images, &filters, flags.reference.as_deref(), now());
@@ -71,7 +68,7 @@ pub(crate) async fn run(daemon: &Daemon, flags: &ImagesFlags) -> anyhow::Result<
         shorten(&mut listing);
         flags.list.show(&listing)?;
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// Returns one row per image name, newest image first.
@@ -108,7 +105,7 @@ fn digest<'a>(image: &'a pb::Image, repository: &str) -> &'a str {
 }
 
 fn row(image: &pb::Image, name: &str, tag: &str, (created, now): (Moment, Moment)) -> Row {
-    let since = if created == Moment(0) { "N/A".to_owned() } else { ago(age(now, created)) };
+    let since = if created == Moment(0) { "N/A".to_owned() } else { ago(now.since(created)) };
     Row::new(json!({
         "Repository": name,
         "Tag": tag,
@@ -125,10 +122,6 @@ fn shorten(listing: &mut Listing) {
         let short = row.fields["ID"].as_str().map(|id| short_id(id).to_owned());
         row.fields["ID"] = short.into();
     }
-}
-
-fn age(now: Moment, created: Moment) -> Duration {
-    now.since(created)
 }
 
 fn created(image: &pb::Image) -> Moment {
@@ -162,6 +155,8 @@ fn is_match(pattern: &str, name: &str, tag: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::format::table::Format;
 

@@ -1,13 +1,12 @@
 //! The `image load` and `image import` commands.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use skep_proto::pb;
 
-use super::upload::{ArchiveSource, open, send};
+use super::upload::{open, send};
 use crate::connect::Daemon;
-use crate::exit::Exit;
 use crate::output::{print, print_to_stderr};
 
 /// Flags of `image load`.
@@ -28,12 +27,8 @@ pub(crate) struct LoadFlags {
 ///
 /// # Errors
 /// If the archive cannot be read or contains no image.
-pub(crate) async fn load(daemon: &Daemon, flags: &LoadFlags) -> anyhow::Result<Exit> {
-    let stdin = |path: &PathBuf| path.as_os_str() == "-";
-    let source = open(match &flags.input {
-        Some(path) if !stdin(path) => ArchiveSource::File(path.clone()),
-        _ => ArchiveSource::Stdin,
-    })?;
+pub(crate) async fn load(daemon: &Daemon, flags: &LoadFlags) -> anyhow::Result<()> {
+    let source = open(flags.input.as_deref().unwrap_or(Path::new("-")))?;
     let mut local = daemon.local();
     let header = pb::ImageUploadHeader { platform: flags.platform.clone().unwrap_or_default(), ..Default::default() };
     let reply = send(header, source, async move |upload| local.load_image(upload).await).await?;
@@ -43,7 +38,7 @@ pub(crate) async fn load(daemon: &Daemon, flags: &LoadFlags) -> anyhow::Result<E
             print_to_stderr(&format!("Not loaded: {other}"))?;
         }
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 fn loaded(reply: &pb::ImageUploadReply) -> String {
@@ -75,9 +70,8 @@ pub(crate) struct ImportFlags {
 ///
 /// # Errors
 /// If the archive cannot be read or is invalid.
-pub(crate) async fn import(daemon: &Daemon, flags: &ImportFlags) -> anyhow::Result<Exit> {
-    let source =
-        open(if flags.file == "-" { ArchiveSource::Stdin } else { ArchiveSource::File(flags.file.clone().into()) })?;
+pub(crate) async fn import(daemon: &Daemon, flags: &ImportFlags) -> anyhow::Result<()> {
+    let source = open(Path::new(&flags.file))?;
     let header = pb::ImageUploadHeader {
         reference: flags.reference.clone(),
         changes: flags.change.clone(),
@@ -86,8 +80,7 @@ pub(crate) async fn import(daemon: &Daemon, flags: &ImportFlags) -> anyhow::Resu
     };
     let mut local = daemon.local();
     let reply = send(header, source, async move |upload| local.import_image(upload).await).await?;
-    print(&reply.images.iter().map(|image| format!("{}\n", image.id)).collect::<String>())?;
-    Ok(Exit::Done)
+    print(&reply.images.iter().map(|image| format!("{}\n", image.id)).collect::<String>())
 }
 
 #[cfg(test)]

@@ -11,7 +11,6 @@ use crate::connect::Daemon;
 use crate::docker::progress::show_progress;
 use crate::docker::{ApiRequest, DockerClient};
 use crate::error::usage;
-use crate::exit::Exit;
 use crate::format::progress::{ProgressOutput, Screen, transfer_bar};
 use crate::format::units::short_id;
 use crate::login::credentials_for;
@@ -43,7 +42,7 @@ pub(crate) struct PullFlags {
 ///
 /// # Errors
 /// If the name is invalid, or if the image cannot be pulled.
-pub(crate) async fn pull(daemon: &Daemon, flags: &PullFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn pull(daemon: &Daemon, flags: &PullFlags) -> anyhow::Result<()> {
     let name = parse_reference(&flags.name)?;
     if flags.all_tags {
         return pull_all_tags(daemon.docker(), &name, flags).await;
@@ -64,14 +63,13 @@ pub(crate) async fn pull(daemon: &Daemon, flags: &PullFlags) -> anyhow::Result<E
             draw_progress(&mut screen, &lines(&reply.layers, output))?;
         }
         if let Some(pulled) = reply.pulled {
-            print(&footer(&name, &pulled, flags.quiet))?;
-            return Ok(Exit::Done);
+            return print(&footer(&name, &pulled, flags.quiet));
         }
     }
     Err(anyhow::anyhow!("the daemon ended the pull without a result")).context("pull the image")
 }
 
-async fn pull_all_tags(client: &DockerClient, name: &ImageReference, flags: &PullFlags) -> anyhow::Result<Exit> {
+async fn pull_all_tags(client: &DockerClient, name: &ImageReference, flags: &PullFlags) -> anyhow::Result<()> {
     if has_version(&flags.name) {
         return Err(usage("failed to pull the image: a name with a tag cannot be used together with --all-tags"));
     }
@@ -79,8 +77,7 @@ async fn pull_all_tags(client: &DockerClient, name: &ImageReference, flags: &Pul
     let request = request.with_non_empty("platform", flags.platform.as_deref().unwrap_or_default());
     let messages = client.lines(request.with_credentials(credentials_for(name.registry())?.as_ref())).await?;
     show_progress(messages, Some(Sink::Out).filter(|_| !flags.quiet)).await?;
-    print(&format!("{}/{}\n", name.registry(), name.path()))?;
-    Ok(Exit::Done)
+    print(&format!("{}/{}\n", name.registry(), name.path()))
 }
 
 /// Returns whether the image name, as the user typed it, contains a tag or a digest.

@@ -10,7 +10,6 @@ use crate::docker::progress::show_progress;
 use crate::docker::transfer::{check_output, save as save_archive};
 use crate::docker::{ApiRequest, DockerClient};
 use crate::error::usage;
-use crate::exit::Exit;
 use crate::login::credentials_for;
 use crate::output::{Sink, print};
 
@@ -44,7 +43,7 @@ pub(crate) struct SaveFlags {
 ///
 /// # Errors
 /// If the image does not exist, or if the registry refuses it.
-pub(crate) async fn push(client: &DockerClient, flags: &PushFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn push(client: &DockerClient, flags: &PushFlags) -> anyhow::Result<()> {
     let name = parse_reference(&flags.name)?;
     let has_tag = has_version(&flags.name);
     if has_tag && flags.all_tags {
@@ -61,17 +60,17 @@ pub(crate) async fn push(client: &DockerClient, flags: &PushFlags) -> anyhow::Re
     if flags.quiet {
         print(&format!("{}/{}:{}\n", name.registry(), name.path(), name.tag()))?;
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// Writes images to a tar archive.
 ///
 /// # Errors
 /// If an image does not exist, or if the archive cannot be written.
-pub(crate) async fn save(client: &DockerClient, flags: &SaveFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn save(client: &DockerClient, flags: &SaveFlags) -> anyhow::Result<()> {
     check_output(flags.output.as_deref())?;
     let names =
         flags.images.iter().fold(ApiRequest::get("/images/get", ""), |request, name| request.with("names", name));
     save_archive(client.send(names).await?, flags.output.as_deref()).await?;
-    Ok(Exit::Done)
+    Ok(())
 }

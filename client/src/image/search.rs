@@ -9,7 +9,6 @@ use skep_wire::registry::split_search_term;
 
 use crate::docker::{ApiRequest, DockerClient};
 use crate::error::usage;
-use crate::exit::Exit;
 use crate::format::table::{Column, Format, Listing};
 use crate::format::template::Row;
 use crate::format::units::ellipsis;
@@ -50,7 +49,7 @@ pub(crate) struct SearchFlags {
 ///
 /// # Errors
 /// If a filter is invalid, or if the registry does not answer.
-pub(crate) async fn search(client: &DockerClient, flags: &SearchFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn search(client: &DockerClient, flags: &SearchFlags) -> anyhow::Result<()> {
     let (format, mut filters) = (Format::parse(flags.format.as_deref())?, BTreeMap::<_, BTreeMap<_, _>>::new());
     for filter in &flags.filters {
         let (name, value) = filter
@@ -65,8 +64,7 @@ pub(crate) async fn search(client: &DockerClient, flags: &SearchFlags) -> anyhow
         .with_credentials(credentials_for(split_search_term(&flags.term).0)?.as_ref());
     let found: Vec<FoundRepository> = client.json(request).await?;
     let rows = found.iter().map(|found| row(found, flags.no_trunc)).collect();
-    print_exact(&Listing { columns: &COLUMNS, rows, id_field: "Name" }.render(&format, false)?)?;
-    Ok(Exit::Done)
+    print_exact(&Listing { columns: &COLUMNS, rows, id_field: "Name" }.render(&format, false)?)
 }
 
 fn row(found: &FoundRepository, is_whole: bool) -> Row {

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
-use std::path::PathBuf;
+use std::path::Path;
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -20,15 +20,6 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// Maximum number of chunks that are read but not yet sent. The reader waits if there are more.
 const AHEAD_MAX: usize = 4;
 
-/// Location of the archive.
-#[derive(Clone, Debug)]
-pub(super) enum ArchiveSource {
-    /// A file.
-    File(PathBuf),
-    /// Standard input.
-    Stdin,
-}
-
 /// An open archive.
 pub(super) struct Archive {
     reader: Box<dyn Read + Send>,
@@ -38,23 +29,23 @@ pub(super) struct Archive {
 /// The stream of messages to the daemon.
 pub(super) type Upload = ReceiverStream<pb::ImageUpload>;
 
-/// Opens the archive. Refuses to read standard input if it is a terminal, because an archive cannot
-/// be typed in.
+/// Opens the archive. The path `-` means standard input. Refuses to read standard input if it is a
+/// terminal, because an archive cannot be typed in.
 ///
 /// # Errors
 /// If the archive cannot be opened, or if standard input is a terminal.
-pub(super) fn open(source: ArchiveSource) -> anyhow::Result<Archive> {
-    match source {
-        ArchiveSource::File(path) => {
-            let name = path.display().to_string();
-            let file = File::open(&path).with_context(|| format!("open the archive {name}"))?;
-            Ok(Archive { reader: Box::new(file), name })
-        }
-        ArchiveSource::Stdin if io::stdin().is_terminal() => Err(usage(
-            "failed to read the archive: standard input is a terminal; give the name of a file, or redirect a file into the command",
-        )),
-        ArchiveSource::Stdin => Ok(Archive { reader: Box::new(io::stdin()), name: "on standard input".to_owned() }),
+pub(super) fn open(path: &Path) -> anyhow::Result<Archive> {
+    if path.as_os_str() != "-" {
+        let name = path.display().to_string();
+        let file = File::open(path).with_context(|| format!("open the archive {name}"))?;
+        return Ok(Archive { reader: Box::new(file), name });
     }
+    if io::stdin().is_terminal() {
+        return Err(usage(
+            "failed to read the archive: standard input is a terminal; give the name of a file, or redirect a file into the command",
+        ));
+    }
+    Ok(Archive { reader: Box::new(io::stdin()), name: "on standard input".to_owned() })
 }
 
 /// Sends the header and the archive to the daemon. The callback `call` starts the gRPC request.

@@ -14,14 +14,14 @@ use super::files::ProgramKind;
 use super::login::{Login, on_machine, parse_machine, with_result};
 use super::nodes::{KnownNode, despite_election, until};
 use super::swarm::ReachedSwarm;
-use crate::connect::{Daemon, resolve_self};
+use crate::connect::Daemon;
 use crate::context;
 use crate::error::{all, split_results};
 use crate::exit::Exit;
 use crate::host::DaemonHost;
 use crate::json::id_text;
 use crate::list::collect;
-use crate::node::{NodeRemoveFlags, pause, retire, warn_about_two_managers};
+use crate::node::{NodeRemoveFlags, get_node, pause, retire, warn_about_two_managers};
 
 const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
@@ -116,7 +116,7 @@ impl Uninstallation<'_> {
 
     async fn of_node(&self, word: &str) -> anyhow::Result<LeavingMachine> {
         let swarm = self.swarm().await?;
-        let node = KnownNode::from(entry(&swarm.daemon, resolve_self(&swarm.daemon, word).await?).await?);
+        let node = KnownNode::from(get_node(&swarm.daemon, word).await?);
         let advice = "if its machine is lost, remove the node without --uninstall";
         let login = Login::open(&node.name, swarm.machine_of(&node)?.host).await;
         let login = login.map_err(|error| with_result(&error, advice))?;
@@ -157,7 +157,7 @@ impl Uninstallation<'_> {
             return Ok(());
         }
         if let Some(node) = node {
-            let held = entry(&self.swarm().await?.daemon, id_text(&node.id)).await?;
+            let held = get_node(&self.swarm().await?.daemon, &id_text(&node.id)).await?;
             let data = held.bound_data.join(", ");
             ensure!(
                 data.is_empty(),
@@ -248,10 +248,6 @@ async fn remaining_manager(swarm: &ReachedSwarm, leaving: &[&[u8]]) -> anyhow::R
     ReachedSwarm::read_through(entered.map_err(|error| on_machine(&node.name, &error))?.0).await
 }
 
-async fn entry(daemon: &Daemon, word: String) -> anyhow::Result<pb::NodeEntry> {
-    Ok(daemon.control().get_node(pb::RefRequest { r#ref: word }).await?.into_inner())
-}
-
 /// Makes the machine leave its swarm, and returns the warnings.
 async fn leave(login: &Login, force: bool) -> anyhow::Result<String> {
     let info = login.info().await?;
@@ -263,7 +259,7 @@ async fn leave(login: &Login, force: bool) -> anyhow::Result<String> {
 }
 
 async fn require_down(daemon: &Daemon, id: &str) -> anyhow::Result<()> {
-    let status = entry(daemon, id.to_owned()).await?.node.unwrap_or_default().status.unwrap_or_default();
+    let status = get_node(daemon, id).await?.node.unwrap_or_default().status.unwrap_or_default();
     ensure!(status.state() == pb::NodeState::Down, "remove the node: it is not down; see `skep node ls`");
     Ok(())
 }

@@ -10,7 +10,7 @@ use skep_wire::bodies::{ConnectBody, EndpointAddresses, EndpointConfig, NetworkC
 use super::create::NetworkCreateFlags;
 use crate::docker::error::status;
 use crate::docker::{ApiRequest, DockerClient};
-use crate::error::{all, message};
+use crate::error::{all, in_turn, message};
 use crate::exit::Exit;
 use crate::flags::labels::labels as parse_labels;
 use crate::format::table::{Column, Listing};
@@ -148,10 +148,7 @@ pub(crate) async fn run(client: &DockerClient, command: NetworkCommand) -> anyho
             client.call(ApiRequest::post("/networks/{}/disconnect", &flags.network).json(&body)).await?;
         }
         NetworkCommand::Inspect(flags) => {
-            let mut found = Vec::new();
-            for name in &flags.networks {
-                found.push(inspect(client, name, flags.verbose).await);
-            }
+            let found = in_turn(flags.networks.iter().map(|name| inspect(client, name, flags.verbose))).await;
             flags.inspect.show(found, NullFields::Keep)?;
         }
         NetworkCommand::Ls(flags) => {
@@ -162,7 +159,7 @@ pub(crate) async fn run(client: &DockerClient, command: NetworkCommand) -> anyho
             }
             flags.list.show(&listing(&networks, flags.no_trunc))?;
         }
-        NetworkCommand::Prune(flags) => return prune_networks(client, &flags).await,
+        NetworkCommand::Prune(flags) => prune_networks(client, &flags).await?,
         NetworkCommand::Rm(flags) => remove(client, &flags).await?,
     }
     Ok(Exit::Done)

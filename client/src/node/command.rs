@@ -8,9 +8,10 @@ use skep_proto::pb;
 use super::inspect::get;
 use super::{inspect, list, recover, role, update};
 use crate::connect::{Daemon, resolve_self};
-use crate::error::{all, split_results};
+use crate::error::{all, in_turn, split_results};
 use crate::exit::Exit;
 use crate::format::units::parse_duration;
+use crate::list::ListFlags;
 use crate::output::print;
 use crate::service::tasks::{TasksFlags, run as run_tasks};
 
@@ -23,7 +24,7 @@ pub(crate) enum NodeCommand {
     Inspect(inspect::NodeInspectFlags),
     /// List nodes in the swarm
     #[command(visible_alias = "list")]
-    Ls(list::NodesFlags),
+    Ls(ListFlags),
     /// Promote one or more nodes to manager in the swarm
     Promote(role::RoleFlags),
     /// List tasks running on one or more nodes, defaults to the current node
@@ -93,18 +94,19 @@ impl AvailabilityArg {
 /// Returns the error of the subcommand.
 pub(crate) async fn run(daemon: &Daemon, command: NodeCommand) -> anyhow::Result<Exit> {
     match command {
-        NodeCommand::Demote(flags) => role::run(daemon, &flags, pb::NodeRole::Worker).await,
-        NodeCommand::Promote(flags) => role::run(daemon, &flags, pb::NodeRole::Manager).await,
-        NodeCommand::Inspect(flags) => inspect::run(&daemon.for_reading(), &flags).await,
-        NodeCommand::Ls(flags) => list::run(daemon, &flags).await,
-        NodeCommand::Ps(flags) => tasks(&daemon.for_reading(), &flags).await,
-        NodeCommand::Recover(flags) => recover::run(daemon, &flags).await,
-        NodeCommand::Rm(flags) => remove(daemon, &flags).await,
-        NodeCommand::Update(flags) => update::run(daemon, &flags).await,
+        NodeCommand::Demote(flags) => role::run(daemon, &flags, pb::NodeRole::Worker).await?,
+        NodeCommand::Promote(flags) => role::run(daemon, &flags, pb::NodeRole::Manager).await?,
+        NodeCommand::Inspect(flags) => inspect::run(&daemon.for_reading(), &flags).await?,
+        NodeCommand::Ls(flags) => list::run(daemon, &flags).await?,
+        NodeCommand::Ps(flags) => tasks(&daemon.for_reading(), &flags).await?,
+        NodeCommand::Recover(flags) => recover::run(daemon, &flags).await?,
+        NodeCommand::Rm(flags) => remove(daemon, &flags).await?,
+        NodeCommand::Update(flags) => return update::run(daemon, &flags).await,
     }
+    Ok(Exit::Done)
 }
 
-async fn tasks(daemon: &Daemon, flags: &NodeTasksFlags) -> anyhow::Result<Exit> {
+async fn tasks(daemon: &Daemon, flags: &NodeTasksFlags) -> anyhow::Result<()> {
     let mut requests = Vec::new();
     for word in &flags.nodes {
         let node = resolve_self(daemon, word).await;
@@ -113,17 +115,13 @@ async fn tasks(daemon: &Daemon, flags: &NodeTasksFlags) -> anyhow::Result<Exit> 
     run_tasks(daemon, &flags.tasks, requests).await
 }
 
-async fn remove(daemon: &Daemon, flags: &NodeRemoveFlags) -> anyhow::Result<Exit> {
-    let mut results = Vec::new();
-    for word in &flags.nodes {
-        results.push(remove_one(daemon, word, flags.force).await);
-    }
+async fn remove(daemon: &Daemon, flags: &NodeRemoveFlags) -> anyhow::Result<()> {
+    let results = in_turn(flags.nodes.iter().map(|word| remove_one(daemon, word, flags.force))).await;
     let (managers, errors) = split_results(results);
     if managers.contains(&true) {
         role::warn_about_two_managers(daemon).await?;
     }
-    all(errors)?;
-    Ok(Exit::Done)
+    all(errors)
 }
 
 /// Removes a node and returns whether it was a manager. A manager is removed only if `force` is

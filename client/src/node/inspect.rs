@@ -5,7 +5,7 @@ use serde_json::Value;
 use skep_proto::pb;
 
 use crate::connect::{Daemon, resolve_self};
-use crate::exit::Exit;
+use crate::error::in_turn;
 use crate::format::units::binary_size;
 use crate::format::words::state;
 use crate::json;
@@ -26,21 +26,17 @@ pub(crate) struct NodeInspectFlags {
 ///
 /// # Errors
 /// If a node does not exist. The errors of all nodes are joined.
-pub(super) async fn run(daemon: &Daemon, flags: &NodeInspectFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run(daemon: &Daemon, flags: &NodeInspectFlags) -> anyhow::Result<()> {
     flags.inspect.check()?;
-    let mut found = Vec::new();
-    for word in &flags.nodes {
-        found.push(get(daemon, word).await);
-    }
-    flags.inspect.show(found, json::node::node, |entry| pretty(&json::node::node(entry)))?;
-    Ok(Exit::Done)
+    let found = in_turn(flags.nodes.iter().map(|word| get(daemon, word))).await;
+    flags.inspect.show(found, json::node::node, |entry| pretty(&json::node::node(entry)))
 }
 
 /// Fetches a node by its name, its id, or the word `self`.
 ///
 /// # Errors
 /// If the node does not exist.
-pub(super) async fn get(daemon: &Daemon, word: &str) -> anyhow::Result<pb::NodeEntry> {
+pub(crate) async fn get(daemon: &Daemon, word: &str) -> anyhow::Result<pb::NodeEntry> {
     let request = pb::RefRequest { r#ref: resolve_self(daemon, word).await? };
     Ok(daemon.control().get_node(request).await?.into_inner())
 }

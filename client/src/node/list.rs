@@ -1,11 +1,9 @@
 //! The `node ls` command.
 
-use clap::Args;
 use serde_json::json;
 use skep_proto::pb;
 
 use crate::connect::Daemon;
-use crate::exit::Exit;
 use crate::format::filter::ListFilters;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
@@ -14,13 +12,6 @@ use crate::format::words::state;
 use crate::json::meta_id;
 use crate::json::node::{availability_word, clock_skew, role_word, state_word};
 use crate::list::{ListFlags, collect};
-
-/// Flags of `node ls`.
-#[derive(Args, Clone, Debug, Default)]
-pub(crate) struct NodesFlags {
-    #[command(flatten)]
-    list: ListFlags,
-}
 
 const FILTERS: [&str; 6] = ["id", "label", "membership", "name", "node.label", "role"];
 
@@ -43,13 +34,12 @@ const CLOCK_OFF_MS: u64 = 1_000;
 ///
 /// # Errors
 /// If a flag is invalid or the daemon returns an error.
-pub(super) async fn run(daemon: &Daemon, flags: &NodesFlags) -> anyhow::Result<Exit> {
-    let mut filters = flags.list.filters(&FILTERS)?;
+pub(super) async fn run(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<()> {
+    let mut filters = flags.filters(&FILTERS)?;
     filters.expect_words("role", &["worker", "manager"])?;
     filters.expect_words("membership", &["accepted", "pending"])?;
     let stream = daemon.control().list_nodes(pb::ListNodesRequest { refs: Vec::new() }).await?.into_inner();
-    flags.list.show(&listing(&collect(stream).await?, &filters, flags.list.is_table()))?;
-    Ok(Exit::Done)
+    flags.show(&listing(&collect(stream).await?, &filters, flags.is_table()))
 }
 
 /// Returns the matching nodes, sorted by hostname. If the parameter `marked` is true, adds a `*`

@@ -10,6 +10,6 @@ mod role;
 mod update;
 
 pub(crate) use command::{AvailabilityArg, NodeCommand, NodeRemoveFlags, run};
-pub(crate) use inspect::node_id;
+pub(crate) use inspect::{get as get_node, node_id};
 pub(crate) use role::warn_about_two_managers;
 pub(crate) use update::{RoleArg, pause, retire};

@@ -9,7 +9,6 @@ use skep_proto::pb;
 
 use crate::connect::Daemon;
 use crate::error::all;
-use crate::exit::Exit;
 use crate::output::{print, print_to_stderr};
 use crate::prune::agrees;
 use crate::volume::backup_jobs::wait_for_known;
@@ -34,7 +33,7 @@ pub(crate) struct RecoverFlags {
 ///
 /// # Errors
 /// If a service keeps waiting for its data, or does not start.
-pub(super) async fn run(daemon: &Daemon, flags: &RecoverFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run(daemon: &Daemon, flags: &RecoverFlags) -> anyhow::Result<()> {
     let asks = !flags.force && io::stdin().is_terminal() && io::stderr().is_terminal();
     let mut plan = call(daemon, flags, flags.dry_run || asks).await?;
     let name = escape_line(&plan.node_name).to_string();
@@ -59,7 +58,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &RecoverFlags) -> anyhow::Result
         }
     }
     errors.extend(plan.gaps.iter().map(|gap| anyhow!("recover all of node {name}: {}", escape_line(gap))));
-    all(errors).map(|()| Exit::Done)
+    all(errors)
 }
 
 async fn call(daemon: &Daemon, flags: &RecoverFlags, dry_run: bool) -> anyhow::Result<pb::NodeRecovery> {

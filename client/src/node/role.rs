@@ -9,10 +9,10 @@ use tonic::{Code, Status};
 use super::inspect::get;
 use crate::connect::{Daemon, TRIES_MAX, resolve_self};
 use crate::error::{all, split_results, timed_out};
-use crate::exit::Exit;
 use crate::format::units::go_duration;
 use crate::info::TWO_MANAGERS;
 use crate::json::meta_id;
+use crate::json::node::role_word;
 use crate::list::collect;
 use crate::output::{print, print_to_stderr};
 use crate::wait::{PollPauses, WaitFlags, retry_after_delay};
@@ -31,7 +31,7 @@ pub(crate) struct RoleFlags {
 ///
 /// # Errors
 /// If a change is rejected, or if a node does not have its new role in time.
-pub(super) async fn run(daemon: &Daemon, flags: &RoleFlags, role: pb::NodeRole) -> anyhow::Result<Exit> {
+pub(super) async fn run(daemon: &Daemon, flags: &RoleFlags, role: pb::NodeRole) -> anyhow::Result<()> {
     let deadline = flags.wait.deadline();
     let (mut daemon, mut results) = (daemon.clone(), Vec::new());
     for word in &flags.nodes {
@@ -42,8 +42,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &RoleFlags, role: pb::NodeRole) 
         }
     }
     all(split_results(results).1)?;
-    warn_about_two_managers(&daemon).await?;
-    Ok(Exit::Done)
+    warn_about_two_managers(&daemon).await
 }
 
 /// Warns if the swarm has exactly two managers after a role change. The change has already
@@ -78,7 +77,7 @@ async fn change_and_wait(
     let word = &resolve_self(daemon, word).await?;
     let (id, was) = change(daemon, word, role).await?;
     if was == role {
-        return print(&format!("Node {word} is already a {}.\n", name(role)));
+        return print(&format!("Node {word} is already a {}.\n", role_word(role.into())));
     }
     if !wait.0.detach {
         wait_for_role(daemon, &id, word, role, wait).await?;
@@ -153,7 +152,7 @@ pub(super) async fn wait_for_role(
             return Err(timed_out(format!(
                 "failed to make node {word} a {} within {waited}: skep continues in the background if the node's daemon runs and the \
                  other managers have a majority without it; see `skep node ls`",
-                name(role)
+                role_word(role.into())
             )));
         }
         pauses.next().await;
@@ -176,13 +175,6 @@ fn is_not_a_manager_error(error: &anyhow::Error) -> bool {
 /// still acts as a manager forwards the request, and the leader then returns this error.
 fn is_not_a_manager(status: &Status) -> bool {
     Reason::of(status) == Some(Reason::NotAManager)
-}
-
-fn name(role: pb::NodeRole) -> &'static str {
-    match role {
-        pb::NodeRole::Manager => "manager",
-        _ => "worker",
-    }
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use anyhow::bail;
 use clap::{Args, ValueEnum};
 use skep_proto::pb;
 use tokio::time::{Instant, sleep_until};
-use tonic::{Code, Status};
+use tonic::Code;
 
 use super::AvailabilityArg;
 use super::inspect::get;
@@ -21,10 +21,10 @@ use crate::format::units::go_duration;
 use crate::json::meta_id;
 use crate::output::{draw_progress, print, print_to_stderr, progress_output};
 use crate::volume::moving::move_all_from;
-use crate::wait::{WaitFlags, retry_after_delay};
+use crate::wait::{WaitFlags, watch};
 
 /// Flags of `node update`.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 pub(crate) struct NodeUpdateFlags {
     /// Availability of the node
     #[arg(long, value_enum)]
@@ -76,10 +76,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Res
             return Err(usage("failed to update the node: --move-volumes needs --availability drain"));
         }
         // The volumes move first, so that their users can start again on this node after a failure.
-        match move_all_from(daemon, &flags.node, (&flags.wait, deadline)).await? {
-            Exit::Done => {}
-            other => return Ok(other),
-        }
+        move_all_from(daemon, &flags.node, (&flags.wait, deadline)).await?;
     }
     if flags.availability.map(AvailabilityArg::to_proto) == Some(pb::Availability::Drain) {
         let mut entry = get(daemon, &flags.node).await?;
@@ -110,7 +107,8 @@ pub(super) async fn run(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Res
 pub(crate) async fn pause(daemon: &Daemon, id: &str) -> anyhow::Result<()> {
     let spec = get(daemon, id).await?.node.unwrap_or_default().spec.unwrap_or_default();
     if spec.availability() == pb::Availability::Active {
-        change(daemon, &NodeUpdateFlags::setting(id, AvailabilityArg::Pause)).await?;
+        let availability = Some(AvailabilityArg::Pause);
+        change(daemon, &NodeUpdateFlags { availability, node: id.to_owned(), ..Default::default() }).await?;
     }
     Ok(())
 }
@@ -121,8 +119,8 @@ pub(crate) async fn pause(daemon: &Daemon, id: &str) -> anyhow::Result<()> {
 /// If the change is rejected or interrupted, or takes longer than `limit`.
 pub(crate) async fn retire(daemon: &Daemon, name: &str, id: &str, limit: Duration) -> anyhow::Result<()> {
     let wait = WaitFlags { detach: false, quiet: false, timeout: Some(limit) };
-    let by_id =
-        NodeUpdateFlags { role: Some(RoleArg::Worker), wait, ..NodeUpdateFlags::setting(id, AvailabilityArg::Drain) };
+    let (availability, role) = (Some(AvailabilityArg::Drain), Some(RoleArg::Worker));
+    let by_id = NodeUpdateFlags { availability, role, wait, node: id.to_owned(), ..Default::default() };
     let deadline = by_id.wait.deadline();
     change(daemon, &by_id).await?;
     let flags = NodeUpdateFlags { node: name.to_owned(), ..by_id };
@@ -135,8 +133,16 @@ pub(crate) async fn retire(daemon: &Daemon, name: &str, id: &str, limit: Duratio
 
 async fn wait_for_tasks(daemon: &Daemon, id: &str, flags: &NodeUpdateFlags, deadline: Instant) -> anyhow::Result<Exit> {
     let (mut moves, mut screen) = (TaskMoves::default(), Screen::new(progress_output()));
+    let open = async || daemon.control().watch_node(pb::RefRequest { r#ref: id.to_owned() }).await;
+    let take = |progress: pb::NodeProgress| {
+        moves.update(progress);
+        if !flags.wait.quiet {
+            draw_progress(&mut screen, &moves.lines())?;
+        }
+        Ok(moves.is_done())
+    };
     let done = tokio::select! {
-        done = follow(daemon, id, &mut moves, (!flags.wait.quiet).then_some(&mut screen)) => done,
+        done = watch("node", open, take) => done,
         () = sleep_until(deadline) => {
             let waited = go_duration(flags.wait.timeout.unwrap_or_default());
             Err(timed_out(moves.timeout_message(&flags.node, &waited)))
@@ -163,46 +169,6 @@ pub(super) fn warn_about_data(node: &str, entry: &pb::NodeEntry) -> anyhow::Resu
     Ok(())
 }
 
-/// Shows the progress until all tasks have moved or started. Starts a new watch if the connection
-/// is lost.
-async fn follow(
-    daemon: &Daemon,
-    id: &str,
-    moves: &mut TaskMoves,
-    mut screen: Option<&mut Screen>,
-) -> anyhow::Result<()> {
-    let mut tries = 0;
-    loop {
-        let lost = match daemon.control().watch_node(pb::RefRequest { r#ref: id.to_owned() }).await {
-            Err(status) => status,
-            Ok(stream) => {
-                let mut stream = stream.into_inner();
-                loop {
-                    match stream.message().await {
-                        Err(status) => break status,
-                        Ok(None) => break Status::unavailable("the daemon ended the watch of the node"),
-                        Ok(Some(progress)) => {
-                            // The retry limit applies to consecutive failures, so each received
-                            // message resets the counter.
-                            tries = 0;
-                            moves.update(progress);
-                            draw(moves, screen.as_deref_mut())?;
-                        }
-                    }
-                    if moves.is_done() {
-                        return Ok(());
-                    }
-                }
-            }
-        };
-        retry_after_delay(&mut tries, lost).await?;
-    }
-}
-
-fn draw(moves: &TaskMoves, screen: Option<&mut Screen>) -> anyhow::Result<()> {
-    screen.map_or(Ok(()), |screen| draw_progress(screen, &moves.lines()))
-}
-
 /// Changes the spec of the node and returns the node's id.
 async fn change(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Result<String> {
     let mut tries = 1;
@@ -221,18 +187,6 @@ async fn change(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Result<Stri
 }
 
 impl NodeUpdateFlags {
-    fn setting(id: &str, availability: AvailabilityArg) -> Self {
-        Self {
-            availability: Some(availability),
-            label_add: Vec::new(),
-            label_rm: Vec::new(),
-            move_volumes: false,
-            role: None,
-            wait: WaitFlags { detach: false, quiet: false, timeout: None },
-            node: id.to_owned(),
-        }
-    }
-
     /// Applies the flags to the spec. As in Docker, it is an error to remove a node label that does
     /// not exist. (For service labels, this is allowed.)
     fn edit(&self, mut spec: pb::NodeSpec) -> anyhow::Result<pb::NodeSpec> {

@@ -9,9 +9,9 @@ use tonic::Status;
 
 use super::{create, inspect, list, update};
 use crate::connect::Daemon;
-use crate::error::{all, split_results};
+use crate::error::{all, in_turn, split_results};
 use crate::exit::Exit;
-use crate::list::collect;
+use crate::list::{ListFlags, collect};
 use crate::output::print;
 
 /// The subcommands that `config` and `secret` share. [`help_for`] replaces the word "object" in
@@ -24,7 +24,7 @@ pub(crate) enum ObjectCommand {
     Inspect(inspect::ObjectInspectFlags),
     /// List objects
     #[command(visible_alias = "list")]
-    Ls(list::ObjectsFlags),
+    Ls(ListFlags),
     /// Remove one or more objects
     #[command(visible_alias = "remove")]
     Rm(ObjectRemoveFlags),
@@ -44,26 +44,17 @@ pub(crate) struct ObjectRemoveFlags {
 /// replaces the word `object` and the placeholder `OBJECT` in all help texts.
 pub(crate) fn help_for(kind: ObjectKind) -> impl Fn(Command) -> Command {
     let text = move |text: &StyledStr| text.to_string().replace("object", kind.word());
+    // Shell completion recognizes the arguments that name an existing config or secret by this
+    // placeholder.
+    let value_name = if kind == ObjectKind::Config { "CONFIG" } else { "SECRET" };
     move |command| {
         let about = command.get_about().map(text).unwrap_or_default();
         command.about(about).mut_args(|arg| {
             let help = arg.get_help().map(text).unwrap_or_default();
             let is_object = arg.get_value_names().is_some_and(|names| names[0] == "OBJECT");
             let arg = arg.help(help);
-            if is_object { arg.value_name(value_name(kind)) } else { arg }
+            if is_object { arg.value_name(value_name) } else { arg }
         })
-    }
-}
-
-/// Returns the help placeholder for arguments that name an existing config or secret. Shell
-/// completion recognizes such arguments by this placeholder.
-fn value_name(kind: ObjectKind) -> &'static str {
-    match kind {
-        ObjectKind::Config => "CONFIG",
-        ObjectKind::Secret => "SECRET",
-        ObjectKind::Network => "NETWORK",
-        ObjectKind::Stack => "STACK",
-        ObjectKind::Image => "IMAGE",
     }
 }
 
@@ -73,25 +64,22 @@ fn value_name(kind: ObjectKind) -> &'static str {
 /// Returns the error of the subcommand.
 pub(crate) async fn run(daemon: &Daemon, kind: ObjectKind, command: ObjectCommand) -> anyhow::Result<Exit> {
     match command {
-        ObjectCommand::Create(flags) => create::run(daemon, kind, flags).await,
-        ObjectCommand::Inspect(flags) => inspect::run(&daemon.for_reading(), kind, &flags).await,
-        ObjectCommand::Ls(flags) => list::run(daemon, kind, &flags).await,
-        ObjectCommand::Update(flags) => update::run(daemon, kind, flags).await,
-        ObjectCommand::Rm(flags) => remove(daemon, kind, &flags).await,
+        ObjectCommand::Create(flags) => create::run(daemon, kind, flags).await?,
+        ObjectCommand::Inspect(flags) => inspect::run(&daemon.for_reading(), kind, &flags).await?,
+        ObjectCommand::Ls(flags) => list::run(daemon, kind, &flags).await?,
+        ObjectCommand::Update(flags) => return update::run(daemon, kind, flags).await,
+        ObjectCommand::Rm(flags) => remove(daemon, kind, &flags).await?,
     }
+    Ok(Exit::Done)
 }
 
 /// Removes objects.
 ///
 /// # Errors
 /// If an object does not exist. The errors of all objects are joined.
-async fn remove(daemon: &Daemon, kind: ObjectKind, flags: &ObjectRemoveFlags) -> anyhow::Result<Exit> {
-    let mut results = Vec::new();
-    for word in &flags.objects {
-        results.push(remove_one(daemon, kind, word).await);
-    }
-    all(split_results(results).1)?;
-    Ok(Exit::Done)
+async fn remove(daemon: &Daemon, kind: ObjectKind, flags: &ObjectRemoveFlags) -> anyhow::Result<()> {
+    let results = in_turn(flags.objects.iter().map(|word| remove_one(daemon, kind, word))).await;
+    all(split_results(results).1)
 }
 
 async fn remove_one(daemon: &Daemon, kind: ObjectKind, word: &str) -> anyhow::Result<()> {

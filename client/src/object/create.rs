@@ -14,7 +14,6 @@ use tokio::task::spawn_blocking;
 
 use crate::connect::Daemon;
 use crate::error::usage;
-use crate::exit::Exit;
 use crate::flags::labels::labels;
 use crate::json::meta_id;
 use crate::output::print;
@@ -43,7 +42,7 @@ pub(crate) struct ObjectCreateFlags {
 ///
 /// # Errors
 /// If a flag is invalid, if the content cannot be read, or if the managers refuse the object.
-pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: ObjectCreateFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: ObjectCreateFlags) -> anyhow::Result<()> {
     if flags.driver.is_some() {
         return Err(usage(format!(
             "failed to use --driver: there are no plugins that provide a {kind}; omit the flag, and give the content as a file"
@@ -58,8 +57,7 @@ pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: ObjectCreateFl
     let object = reply.object.context(
         "read the daemon's answer: it contains no id; check that the client and the daemon have the same version",
     )?;
-    print(&format!("{}\n", meta_id(object.meta.as_ref())))?;
-    Ok(Exit::Done)
+    print(&format!("{}\n", meta_id(object.meta.as_ref())))
 }
 
 /// Reads the content of the object from a file. Reads standard input instead if no file is given or

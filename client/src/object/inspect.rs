@@ -10,7 +10,6 @@ use skep_proto::pb::object_spec::Content;
 
 use super::command::get;
 use crate::connect::Daemon;
-use crate::exit::Exit;
 use crate::json;
 use crate::json::{meta_id, time};
 use crate::list::PrettyFlags;
@@ -30,15 +29,14 @@ pub(crate) struct ObjectInspectFlags {
 ///
 /// # Errors
 /// If an object does not exist. The errors of all objects are joined.
-pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: &ObjectInspectFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: &ObjectInspectFlags) -> anyhow::Result<()> {
     flags.inspect.check()?;
     let mut found = Vec::new();
     for word in &flags.objects {
         found.push(get(daemon, kind, word).await.map_err(Into::into));
     }
     // Scripts take the data of a config from its page.
-    flags.inspect.show_with(found, json::object::object, pretty, print_exact)?;
-    Ok(Exit::Done)
+    flags.inspect.show_with(found, json::object::object, pretty, print_exact)
 }
 
 /// Returns the output for `--pretty`, with the same spacing as in Docker. The output includes the

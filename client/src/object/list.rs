@@ -1,13 +1,11 @@
 //! The `config ls` and `secret ls` commands.
 
-use clap::Args;
 use serde_json::json;
 use skep_proto::model::{Moment, ObjectKind};
 use skep_proto::pb;
 
 use super::command::get_all;
 use crate::connect::Daemon;
-use crate::exit::Exit;
 use crate::format::filter::ListFilters;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
@@ -16,13 +14,6 @@ use crate::format::words::labels;
 use crate::json::meta_id;
 use crate::list::ListFlags;
 use crate::output::now;
-
-/// Flags of `config ls` and `secret ls`.
-#[derive(Args, Clone, Debug, Default)]
-pub(crate) struct ObjectsFlags {
-    #[command(flatten)]
-    list: ListFlags,
-}
 
 const FILTERS: [&str; 3] = ["id", "label", "name"];
 
@@ -45,10 +36,9 @@ const SECRET_COLUMNS: [Column; 5] = [
 ///
 /// # Errors
 /// If a flag is invalid or the daemon returns an error.
-pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: &ObjectsFlags) -> anyhow::Result<Exit> {
-    let filters = flags.list.filters(&FILTERS)?;
-    flags.list.show(&listing(kind, get_all(daemon, kind).await?, &filters, now()))?;
-    Ok(Exit::Done)
+pub(super) async fn run(daemon: &Daemon, kind: ObjectKind, flags: &ListFlags) -> anyhow::Result<()> {
+    let filters = flags.filters(&FILTERS)?;
+    flags.show(&listing(kind, get_all(daemon, kind).await?, &filters, now()))
 }
 
 /// Returns the matching objects, sorted by name.

@@ -4,7 +4,6 @@ use clap::Subcommand;
 
 use super::{certificate, list, logs, pause};
 use crate::connect::Daemon;
-use crate::exit::Exit;
 use crate::list::{InspectFlags, ListFlags};
 
 /// The subcommands of `route`.
@@ -49,16 +48,15 @@ pub(crate) enum RouteCommand {
 }
 
 /// Runs a `route` command.
-pub(crate) async fn run(daemon: &Daemon, command: RouteCommand) -> anyhow::Result<Exit> {
+pub(crate) async fn run(daemon: &Daemon, command: RouteCommand) -> anyhow::Result<()> {
     match command {
-        RouteCommand::Ls { flags, routes } => list::list(daemon, &flags, &routes).await?,
-        RouteCommand::Pause(flags) => pause::pause(daemon, flags).await?,
-        RouteCommand::Resume { target } => pause::resume(daemon, &target).await?,
-        RouteCommand::Inspect { flags, routes } => list::inspect(daemon, &flags, &routes).await?,
-        RouteCommand::Logs(flags) => logs::run(daemon, &flags).await?,
-        RouteCommand::Retry { host } => certificate::retry(daemon, &host).await?,
-        RouteCommand::Root => certificate::root(daemon).await?,
-        RouteCommand::Settings(flags) => certificate::settings(daemon, &flags).await?,
+        RouteCommand::Ls { flags, routes } => list::list(daemon, &flags, &routes).await,
+        RouteCommand::Pause(flags) => pause::pause(daemon, flags).await,
+        RouteCommand::Resume { target } => pause::resume(daemon, &target).await,
+        RouteCommand::Inspect { flags, routes } => list::inspect(daemon, &flags, &routes).await,
+        RouteCommand::Logs(flags) => logs::run(daemon, &flags).await,
+        RouteCommand::Retry { host } => certificate::retry(daemon, &host).await,
+        RouteCommand::Root => certificate::root(daemon).await,
+        RouteCommand::Settings(flags) => certificate::settings(daemon, &flags).await,
     }
-    Ok(Exit::Done)
 }

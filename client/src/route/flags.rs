@@ -101,14 +101,9 @@ fn read_ports(text: &str) -> anyhow::Result<(u16, u16)> {
 }
 
 impl EdgeFlags {
-    /// Returns whether one of the flags is set.
-    pub(crate) fn is_given(&self) -> bool {
-        *self != Self::default()
-    }
-
     /// Stores the settings. Returns to the earlier ones if a route fails that has worked with them.
     pub(crate) async fn send(&self, daemon: &Daemon) -> anyhow::Result<()> {
-        if !self.is_given() {
+        if *self == Self::default() {
             return Ok(());
         }
         let earlier = daemon.routes().get_edge_settings(pb::GetEdgeSettingsRequest {}).await?.into_inner();

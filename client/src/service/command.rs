@@ -10,11 +10,11 @@ use super::pretty::pretty;
 use super::{create, list, logs, rebalance, rebind, scale, tasks, update};
 use crate::connect::Daemon;
 use crate::deferred::Deferred;
-use crate::error::{all, split_results};
+use crate::error::{all, in_turn, split_results};
 use crate::exit::Exit;
 use crate::json;
 use crate::json::meta_id;
-use crate::list::PrettyFlags;
+use crate::list::{ListFlags, PrettyFlags};
 use crate::output::print;
 use crate::wait::{WaitFlags, wait_for_removal};
 
@@ -33,7 +33,7 @@ pub(crate) enum ServiceCommand {
     Logs(logs::ServiceLogsFlags),
     /// List services
     #[command(visible_alias = "list")]
-    Ls(list::ServicesFlags),
+    Ls(ListFlags),
     /// List the tasks of one or more services
     Ps(tasks::ServiceTasksFlags),
     /// Erase the stored lines and requests of services on all nodes
@@ -91,39 +91,36 @@ pub(crate) struct ServiceRemoveFlags {
 /// Returns the error of the subcommand.
 pub(crate) async fn run(daemon: &Daemon, command: ServiceCommand) -> anyhow::Result<Exit> {
     match command {
-        ServiceCommand::Create(flags) => create::run(daemon, &flags).await,
-        ServiceCommand::Diff(flags) => super::history::run_diff(&daemon.for_reading(), &flags).await,
-        ServiceCommand::History(flags) => super::history::run_history(&daemon.for_reading(), &flags).await,
-        ServiceCommand::Inspect(flags) => inspect(&daemon.for_reading(), &flags).await,
-        ServiceCommand::Logs(flags) => logs::run(&daemon.for_reading(), &flags).await,
-        ServiceCommand::Ls(flags) => list::run(daemon, &flags).await,
-        ServiceCommand::Ps(flags) => tasks::run_for_services(&daemon.for_reading(), flags).await,
-        ServiceCommand::PurgeLogs { services } => crate::history::purge::run(daemon, String::new(), services).await,
-        ServiceCommand::Rebalance(flags) => rebalance::run(daemon, &flags).await,
-        ServiceCommand::Restart(flags) => super::restart::run(daemon, &flags).await,
-        ServiceCommand::Run(flags) => runs::start(daemon, &flags).await,
-        ServiceCommand::Runs(flags) => runs::list(&daemon.for_reading(), &flags).await,
-        ServiceCommand::Rm(flags) => remove(daemon, &flags).await,
-        ServiceCommand::Rollback(flags) => super::rollback::run(daemon, &flags).await,
-        ServiceCommand::Scale(flags) => scale::run(daemon, &flags).await,
-        ServiceCommand::StartEmpty(flags) => rebind::run(daemon, &flags, pb::DataChoice::StartEmpty).await,
-        ServiceCommand::Update(flags) => update::run(daemon, &flags).await,
-        ServiceCommand::UseCopy(flags) => rebind::run(daemon, &flags, pb::DataChoice::UseCopy).await,
+        ServiceCommand::Create(flags) => return create::run(daemon, &flags).await,
+        ServiceCommand::Diff(flags) => super::history::run_diff(&daemon.for_reading(), &flags).await?,
+        ServiceCommand::History(flags) => super::history::run_history(&daemon.for_reading(), &flags).await?,
+        ServiceCommand::Inspect(flags) => inspect(&daemon.for_reading(), &flags).await?,
+        ServiceCommand::Logs(flags) => logs::run(&daemon.for_reading(), &flags).await?,
+        ServiceCommand::Ls(flags) => list::run(daemon, &flags, Vec::new()).await?,
+        ServiceCommand::Ps(flags) => tasks::run_for_services(&daemon.for_reading(), flags).await?,
+        ServiceCommand::PurgeLogs { services } => crate::history::purge::run(daemon, String::new(), services).await?,
+        ServiceCommand::Rebalance(flags) => rebalance::run(daemon, &flags).await?,
+        ServiceCommand::Restart(flags) => return super::restart::run(daemon, &flags).await,
+        ServiceCommand::Run(flags) => return runs::start(daemon, &flags).await,
+        ServiceCommand::Runs(flags) => runs::list(&daemon.for_reading(), &flags).await?,
+        ServiceCommand::Rm(flags) => return remove(daemon, &flags).await,
+        ServiceCommand::Rollback(flags) => return super::rollback::run(daemon, &flags).await,
+        ServiceCommand::Scale(flags) => return scale::run(daemon, &flags).await,
+        ServiceCommand::StartEmpty(flags) => return rebind::run(daemon, &flags, pb::DataChoice::StartEmpty).await,
+        ServiceCommand::Update(flags) => return update::run(daemon, &flags).await,
+        ServiceCommand::UseCopy(flags) => return rebind::run(daemon, &flags, pb::DataChoice::UseCopy).await,
     }
+    Ok(Exit::Done)
 }
 
 /// Prints details of services.
 ///
 /// # Errors
 /// If a service does not exist. The errors of all services are joined into one error.
-async fn inspect(daemon: &Daemon, flags: &ServiceInspectFlags) -> anyhow::Result<Exit> {
+async fn inspect(daemon: &Daemon, flags: &ServiceInspectFlags) -> anyhow::Result<()> {
     flags.inspect.check()?;
-    let mut found = Vec::new();
-    for word in &flags.services {
-        found.push(get(daemon, word).await);
-    }
-    flags.inspect.show(found, json::service::service, |service| pretty(&json::service::service(service)))?;
-    Ok(Exit::Done)
+    let found = in_turn(flags.services.iter().map(|word| get(daemon, word))).await;
+    flags.inspect.show(found, json::service::service, |service| pretty(&json::service::service(service)))
 }
 
 /// Removes the given services, then waits until their tasks have ended.
@@ -133,10 +130,7 @@ async fn inspect(daemon: &Daemon, flags: &ServiceInspectFlags) -> anyhow::Result
 /// joined into one error.
 async fn remove(daemon: &Daemon, flags: &ServiceRemoveFlags) -> anyhow::Result<Exit> {
     let deadline = flags.wait.deadline();
-    let mut results = Vec::new();
-    for word in &flags.services {
-        results.push(remove_one(daemon, word).await);
-    }
+    let results = in_turn(flags.services.iter().map(|word| remove_one(daemon, word))).await;
     let (gone, mut errors) = split_results(results);
     if !flags.wait.detach {
         for service in &gone {

@@ -18,6 +18,7 @@ use crate::flags::env::{Lookup, file_lines, variables};
 use crate::flags::labels::labels;
 use crate::flags::placement::{capability, constraint, host, name_server, preference};
 use crate::flags::ports::ports;
+use crate::flags::values::read_all;
 use crate::names;
 use crate::output::{client_variable, print, print_to_stderr};
 use crate::wait::{WaitFlags, converge};
@@ -128,7 +129,7 @@ impl ServiceCreateFlags {
                 ModeArg::ReplicatedJob => self.settings.replicated_job(),
                 ModeArg::GlobalJob => Mode::GlobalJob,
             },
-            ports: self.publish.iter().map(|text| ports(text)).collect::<anyhow::Result<Vec<_>>>()?.concat(),
+            ports: read_all(&self.publish, ports)?.concat(),
             job: JobSettings::default(),
             endpoint_mode: Default::default(),
             update: UpdateConfig::default(),
@@ -140,10 +141,8 @@ impl ServiceCreateFlags {
         let mut words = self.words.iter().cloned();
         spec.task.container.image = words.next().unwrap_or_default();
         spec.task.container.args = words.collect();
-        spec.task.placement.constraints =
-            self.constraint.iter().map(|text| constraint(text)).collect::<Result<_, _>>()?;
-        spec.task.placement.spread =
-            self.placement_pref.iter().map(|text| preference(text)).collect::<Result<_, _>>()?;
+        spec.task.placement.constraints = read_all(&self.constraint, constraint)?;
+        spec.task.placement.spread = read_all(&self.placement_pref, preference)?;
         self.placement.apply(&mut spec.task)?;
         // Variables from the command line come after the variables from env files, because the last
         // value of a variable wins.
@@ -161,8 +160,8 @@ impl ContainerFlags {
     fn apply(&self, spec: &mut ServiceSpec) -> anyhow::Result<()> {
         let container = &mut spec.task.container;
         container.labels = labels(&self.container_label)?;
-        container.hosts = self.host.iter().map(|text| host(text)).collect::<Result<_, _>>()?;
-        container.dns = self.dns.iter().map(|text| name_server(text)).collect::<Result<_, _>>()?;
+        container.hosts = read_all(&self.host, host)?;
+        container.dns = read_all(&self.dns, name_server)?;
         container.cap_add = self.cap_add.iter().map(|text| capability(text)).collect();
         // If the flags both add and drop a capability, adding wins, as in Docker.
         let dropped = self.cap_drop.iter().map(|text| capability(text));

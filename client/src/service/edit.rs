@@ -14,6 +14,7 @@ use crate::flags::env::{Lookup, edit_variables, has_variable};
 use crate::flags::labels::edit_labels;
 use crate::flags::placement::{capability, constraint, host, name_server, preference};
 use crate::flags::ports::{PortRemoval, ports};
+use crate::flags::values::read_all;
 use crate::flags::words::words;
 
 impl ServiceUpdateFlags {
@@ -43,17 +44,17 @@ impl ListEdits {
         edit_labels(&mut spec.task.container.labels, &self.container_label_rm, &self.container_label_add)?;
         edit_variables(&mut spec.task.container.env, &self.env_rm, &self.env_add, lookup)?;
         let constraints = &mut spec.task.placement.constraints;
-        edit(constraints, &read(&self.constraint_rm, constraint)?, read(&self.constraint_add, constraint)?);
+        edit(constraints, &read_all(&self.constraint_rm, constraint)?, read_all(&self.constraint_add, constraint)?);
         self.placement.apply(&mut spec.task)?;
         let spread = &mut spec.task.placement.spread;
-        edit(spread, &read(&self.placement_pref_rm, preference)?, read(&self.placement_pref_add, preference)?);
+        edit(spread, &read_all(&self.placement_pref_rm, preference)?, read_all(&self.placement_pref_add, preference)?);
         let container = &mut spec.task.container;
-        let gone = read(&self.host_rm, |text| host_entries(text, &container.hosts))?.concat();
+        let gone = read_all(&self.host_rm, |text| host_entries(text, &container.hosts))?.concat();
         if !gone.is_empty() {
             container.hosts = single_hosts(&container.hosts).collect();
         }
-        edit(&mut container.hosts, &gone, read(&self.host_add, host)?);
-        edit(&mut container.dns, &read(&self.dns_rm, name_server)?, read(&self.dns_add, name_server)?);
+        edit(&mut container.hosts, &gone, read_all(&self.host_add, host)?);
+        edit(&mut container.dns, &read_all(&self.dns_rm, name_server)?, read_all(&self.dns_add, name_server)?);
         self.edit_ports(&mut spec.ports)?;
         self.edit_capabilities(spec);
         self.options.apply(&mut spec.task.container).map(drop)
@@ -83,7 +84,7 @@ impl ListEdits {
         }
         absent(&self.dns_rm, name_server, &container.dns)?.for_each(|text| add("name server", text));
         missing.extend(self.placement.apply(&mut spec.task.clone())?);
-        let gone = read(&self.publish_rm, PortRemoval::read)?;
+        let gone = read_all(&self.publish_rm, PortRemoval::read)?;
         let unknown = gone.iter().filter(|gone| !spec.ports.iter().any(|port| gone.covers(port)));
         missing.extend(unknown.map(|gone| gone.not_found_message(&spec.ports)));
         missing.extend(self.options.apply(&mut container.clone())?);
@@ -96,9 +97,9 @@ impl ListEdits {
     /// do not overlap, and all other fields are equal. A new port without a
     /// published number replaces only an identical port.
     fn edit_ports(&self, current: &mut Vec<PortConfig>) -> anyhow::Result<()> {
-        let gone = read(&self.publish_rm, PortRemoval::read)?;
+        let gone = read_all(&self.publish_rm, PortRemoval::read)?;
         current.retain(|port| !gone.iter().any(|gone| gone.covers(port)));
-        let added = read(&self.publish_add, ports)?.concat();
+        let added = read_all(&self.publish_add, ports)?.concat();
         let replaces = |new: &PortConfig, old: &PortConfig| match new.published {
             0 => new == old,
             number => (number, new.protocol) == (old.published, old.protocol) && !new.pairs_with(old),
@@ -167,12 +168,8 @@ fn absent<'a, T: PartialEq>(
     one: impl Fn(&str) -> anyhow::Result<T>,
     there: &'a [T],
 ) -> anyhow::Result<impl Iterator<Item = &'a String>> {
-    let meant = read(texts, one)?;
+    let meant = read_all(texts, one)?;
     Ok(texts.iter().zip(meant).filter(|(_, item)| !there.contains(item)).map(|(text, _)| text))
-}
-
-fn read<T>(texts: &[String], one: impl Fn(&str) -> anyhow::Result<T>) -> anyhow::Result<Vec<T>> {
-    texts.iter().map(|text| one(text)).collect()
 }
 
 fn edit<T: PartialEq>(current: &mut Vec<T>, remove: &[T], add: Vec<T>) {

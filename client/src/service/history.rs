@@ -6,17 +6,18 @@ use anyhow::Context;
 use clap::Args;
 use serde_json::json;
 use skep_api::diff::{FieldChange, changes, fields, short_text};
+use skep_proto::model::object::ObjectKind;
 use skep_proto::model::{Moment, SpecOutcome, SpecRecord};
 use skep_proto::pb;
 
 use crate::connect::Daemon;
-use crate::exit::Exit;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::ago;
 use crate::format::words::without_digest;
 use crate::json::id_text;
-use crate::list::{ListFlags, collect};
+use crate::list::ListFlags;
+use crate::object;
 use crate::output::{now, print};
 
 /// Flags of `service history`.
@@ -55,21 +56,20 @@ const COLUMNS: [Column; 5] = [
 ///
 /// # Errors
 /// If the service does not exist or a flag is invalid.
-pub(super) async fn run_history(daemon: &Daemon, flags: &ServiceHistoryFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run_history(daemon: &Daemon, flags: &ServiceHistoryFlags) -> anyhow::Result<()> {
     let mut filters = flags.list.filters(&["state"])?;
     filters.expect_words("state", &["current", "updating", "replaced", "completed", "failed", "paused"])?;
     let (records, now) = (records(daemon, &flags.service).await?, now());
     let shown = (0..records.len()).rev().filter(|place| filters.is_exact("state", state_word(&records, *place)));
     let rows = shown.map(|place| row(&records, place, now)).collect();
-    flags.list.show(&Listing { columns: &COLUMNS, rows, id_field: "Version" })?;
-    Ok(Exit::Done)
+    flags.list.show(&Listing { columns: &COLUMNS, rows, id_field: "Version" })
 }
 
 /// Prints the fields in which two versions of a service's spec differ.
 ///
 /// # Errors
 /// If the service does not exist, or if one of the versions is not in its history.
-pub(super) async fn run_diff(daemon: &Daemon, flags: &ServiceDiffFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run_diff(daemon: &Daemon, flags: &ServiceDiffFlags) -> anyhow::Result<()> {
     let (mut records, names) = (records(daemon, &flags.service).await?, network_names(daemon).await?);
     for attachment in records.iter_mut().flat_map(|record| &mut record.spec.task.networks) {
         // Show network names instead of ids. A removed network has no name, so it keeps its id.
@@ -77,8 +77,7 @@ pub(super) async fn run_diff(daemon: &Daemon, flags: &ServiceDiffFlags) -> anyho
             attachment.network.clone_from(name);
         }
     }
-    print(&diff(&records, flags)?)?;
-    Ok(Exit::Done)
+    print(&diff(&records, flags)?)
 }
 
 async fn records(daemon: &Daemon, word: &str) -> anyhow::Result<Vec<SpecRecord>> {
@@ -92,9 +91,7 @@ async fn records(daemon: &Daemon, word: &str) -> anyhow::Result<Vec<SpecRecord>>
 
 /// Returns the names of the swarm's networks by their ids.
 pub(crate) async fn network_names(daemon: &Daemon) -> anyhow::Result<BTreeMap<String, String>> {
-    let request = pb::ListObjectsRequest { kind: pb::ObjectKind::Network.into(), ..Default::default() };
-    let entries = collect(daemon.control().list_objects(request).await?.into_inner()).await?;
-    let networks = entries.into_iter().filter_map(|entry| entry.object);
+    let networks = object::get_all(daemon, ObjectKind::Network).await?.into_iter();
     Ok(networks.filter_map(|network| Some((id_text(&network.meta?.id), network.spec?.name))).collect())
 }
 

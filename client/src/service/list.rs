@@ -1,27 +1,17 @@
 //! The `service ls` command.
 
-use clap::Args;
 use serde_json::json;
-use skep_proto::model::{PortConfig, PublishMode};
+use skep_proto::model::PublishMode;
 use skep_proto::pb;
 
 use crate::connect::Daemon;
-use crate::exit::Exit;
-use crate::flags::ports::protocol_word;
 use crate::format::filter::ListFilters;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::{natural_cmp, short_id};
-use crate::format::words::{DisplayPort, job_replicas, ports, replicas, without_digest};
+use crate::format::words::{job_replicas, ports, replicas, without_digest};
 use crate::json::spec::ports_with_mode;
 use crate::list::{ListFlags, collect};
-
-/// Flags of `service ls`.
-#[derive(Args, Clone, Debug, Default)]
-pub(crate) struct ServicesFlags {
-    #[command(flatten)]
-    list: ListFlags,
-}
 
 const FILTERS: [&str; 4] = ["id", "label", "mode", "name"];
 
@@ -34,25 +24,16 @@ const COLUMNS: [Column; 6] = [
     Column { header: "PORTS", field: "Ports" },
 ];
 
-/// Lists services.
-///
-/// # Errors
-/// If a flag is invalid or the daemon returns an error.
-pub(super) async fn run(daemon: &Daemon, flags: &ServicesFlags) -> anyhow::Result<Exit> {
-    run_for(daemon, flags, Vec::new()).await
-}
-
 /// Lists the services that have the given names. Lists all services if no name is given.
 ///
 /// # Errors
-/// Same as [`run`].
-pub(crate) async fn run_for(daemon: &Daemon, flags: &ServicesFlags, refs: Vec<String>) -> anyhow::Result<Exit> {
-    let mut filters = flags.list.filters(&FILTERS)?;
+/// If a flag is invalid or the daemon returns an error.
+pub(crate) async fn run(daemon: &Daemon, flags: &ListFlags, refs: Vec<String>) -> anyhow::Result<()> {
+    let mut filters = flags.filters(&FILTERS)?;
     filters.expect_words("mode", &["replicated", "global", "replicated-job", "global-job"])?;
     let stream =
         daemon.control().list_services(pb::ListServicesRequest { refs, ..Default::default() }).await?.into_inner();
-    flags.list.show(&listing(&collect(stream).await?, &filters))?;
-    Ok(Exit::Done)
+    flags.show(&listing(&collect(stream).await?, &filters))
 }
 
 /// Returns the matching services, sorted by name.
@@ -73,8 +54,7 @@ fn row(entry: &pb::ServiceEntry, service: &pb::Service) -> Row {
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let image = task.and_then(|task| task.container.as_ref()).map_or("", |container| container.image.as_str());
     let max = task.and_then(|task| task.placement.as_ref()).map_or(0, |placement| placement.max_replicas_per_node);
-    let public: Vec<DisplayPort> =
-        ports_with_mode(&service.ports, PublishMode::Ingress).iter().map(port_words).collect();
+    let public = ports_with_mode(&service.ports, PublishMode::Ingress);
     let counts =
         job_column(entry, service).unwrap_or_else(|| replicas(entry.running.into(), entry.desired.into(), max.into()));
     Row::new(json!({
@@ -101,17 +81,6 @@ pub(crate) fn mode(service: &pb::Service) -> &'static str {
         Some(pb::service_spec::Mode::ReplicatedJob(_)) => "replicated-job",
         Some(pb::service_spec::Mode::GlobalJob(_)) => "global-job",
         _ => "replicated",
-    }
-}
-
-/// Converts a port for the column `Ports`.
-pub(crate) fn port_words(port: &PortConfig) -> DisplayPort {
-    DisplayPort {
-        protocol: protocol_word(port.protocol).to_owned(),
-        address: port.bind_address,
-        is_private: port.is_private,
-        published: port.published,
-        target: port.target,
     }
 }
 

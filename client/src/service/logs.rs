@@ -11,7 +11,6 @@ use tonic::{Code, Status};
 use super::prefix::{PrefixStyle, Prefixes};
 use super::resume::PrintedLines;
 use crate::connect::Daemon;
-use crate::exit::Exit;
 use crate::history::lines::{LineStyle, SearchFlags, matches};
 use crate::history::time_of;
 use crate::log::{LineAssembler, LogFlags, Tail, formatted_line, sink};
@@ -44,18 +43,8 @@ pub(crate) struct ServiceLogStyle {
     log: LogFlags,
     #[command(flatten)]
     search: SearchFlags,
-    /// Do not neatly format logs
-    #[arg(long)]
-    raw: bool,
-    /// Do not include task ids in output
-    #[arg(long)]
-    no_task_ids: bool,
-    /// Do not truncate output
-    #[arg(long)]
-    no_trunc: bool,
-    /// Do not map ids to names in output
-    #[arg(long)]
-    no_resolve: bool,
+    #[command(flatten)]
+    prefix: PrefixStyle,
     /// Later lines are left out.
     #[arg(skip)]
     until: Option<Moment>,
@@ -64,28 +53,19 @@ pub(crate) struct ServiceLogStyle {
 impl ServiceLogStyle {
     /// Returns the style of `skep logs`, whose lines have no prefix.
     pub(crate) fn plain(log: LogFlags, until: Option<Moment>) -> Self {
-        Self {
-            log,
-            search: SearchFlags::default(),
-            raw: true,
-            no_task_ids: false,
-            no_trunc: false,
-            no_resolve: false,
-            until,
-        }
+        Self { log, search: SearchFlags::default(), prefix: PrefixStyle { raw: true, ..PrefixStyle::default() }, until }
     }
 
     async fn prefixes(&self, daemon: &Daemon, services: &[String]) -> anyhow::Result<Prefixes> {
-        let Self { raw, no_task_ids, no_trunc, no_resolve, .. } = *self;
-        Ok(Prefixes::new(PrefixStyle { raw, no_task_ids, no_trunc, no_resolve }, slot_width(daemon, services).await?))
+        Ok(Prefixes::new(self.prefix, slot_width(daemon, services).await?))
     }
 }
 
 /// Runs `service logs`.
-pub(super) async fn run(daemon: &Daemon, flags: &ServiceLogsFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run(daemon: &Daemon, flags: &ServiceLogsFlags) -> anyhow::Result<()> {
     let target = pb::HistoryQuery { refs: flags.targets.clone(), ..Default::default() };
     if print_past(daemon, &flags.style, target, &flags.targets).await? {
-        return Ok(Exit::Done);
+        return Ok(());
     }
     print_logs(daemon, &flags.style, &flags.targets).await.map_err(|error| match error.downcast_ref::<Status>() {
         Some(status) if status.code() == Code::NotFound => {
@@ -118,7 +98,7 @@ pub(crate) async fn print_past(
 ///
 /// # Errors
 /// If a service or task does not exist, or if the stream ends with an error.
-pub(crate) async fn print_logs(daemon: &Daemon, flags: &ServiceLogStyle, targets: &[String]) -> anyhow::Result<Exit> {
+pub(crate) async fn print_logs(daemon: &Daemon, flags: &ServiceLogStyle, targets: &[String]) -> anyhow::Result<()> {
     let now = now();
     let mut options = flags.log.options(now, &zone())?;
     let until = flags.until.or(Some(Moment(time_of(flags.search.end.as_deref())?)).filter(|until| until.0 != 0));
@@ -238,13 +218,12 @@ impl LogPrinter {
         held.into_iter().try_for_each(|(sink, line)| write(sink, &line))
     }
 
-    fn finish(mut self) -> anyhow::Result<Exit> {
+    fn finish(mut self) -> anyhow::Result<()> {
         for line in self.lines.rest() {
             let prefix = self.prefixes.for_task(&line.task).unwrap_or_default();
             self.show(line.at, sink(line.stderr), &prefix, &line.data)?;
         }
-        self.release()?;
-        Ok(Exit::Done)
+        self.release()
     }
 }
 

@@ -9,6 +9,7 @@ use skep_proto::model::{ContainerSpec, FileReference, Mount, MountKind, ObjectKi
 use crate::error::usage;
 use crate::flags::files::file_reference;
 use crate::flags::labels::{edit_labels, labels};
+use crate::flags::values::read_all;
 use crate::flags::{limits, mounts};
 
 /// The flags of `service create`.
@@ -120,16 +121,16 @@ pub(super) struct OptionEdits {
 impl OptionLists {
     /// Sets the lists of a new spec.
     pub(super) fn apply(&self, spec: &mut ContainerSpec) -> anyhow::Result<()> {
-        spec.mounts = read(&self.mount, mount)?;
+        spec.mounts = read_all(&self.mount, mount)?;
         spec.mounts.extend(self.tmpfs.iter().map(|text| tmpfs(text)));
-        spec.secrets = read(&self.secret, file_reference)?;
-        spec.configs = read(&self.config, file_reference)?;
+        spec.secrets = read_all(&self.secret, file_reference)?;
+        spec.configs = read_all(&self.config, file_reference)?;
         spec.groups.clone_from(&self.group);
         spec.dns_search.clone_from(&self.dns_search);
         spec.dns_options.clone_from(&self.dns_option);
         spec.sysctls = labels(&self.sysctl)?;
-        spec.ulimits = read(&self.ulimit, ulimit)?;
-        spec.privileges.devices = read(&self.device, device)?;
+        spec.ulimits = read_all(&self.ulimit, ulimit)?;
+        spec.privileges.devices = read_all(&self.device, device)?;
         spec.privileges.device_rules.clone_from(&self.device_cgroup_rule);
         Ok(())
     }
@@ -146,13 +147,13 @@ impl OptionEdits {
         };
         let target = |mount: &Mount| clean_path(&mount.target);
         missing.remove("mount at", &mut spec.mounts, &paths(&self.mount_rm), target);
-        put(&mut spec.mounts, read(&self.mount_add, mount)?, target);
+        put(&mut spec.mounts, read_all(&self.mount_add, mount)?, target);
         for (kind, files, remove, add) in [
             (ObjectKind::Secret, &mut spec.secrets, &self.secret_rm, &self.secret_add),
             (ObjectKind::Config, &mut spec.configs, &self.config_rm, &self.config_add),
         ] {
             missing.remove(kind.word(), files, &names(remove), |file| file.name.to_ascii_lowercase());
-            put(files, read(add, file_reference)?, |file: &FileReference| file.path(kind));
+            put(files, read_all(add, file_reference)?, |file: &FileReference| file.path(kind));
         }
         let (devices, rules) = (&mut spec.privileges.devices, &mut spec.privileges.device_rules);
         for (kind, list, remove, add) in [
@@ -165,9 +166,9 @@ impl OptionEdits {
             put(list, add.clone(), String::clone);
         }
         missing.remove("ulimit", &mut spec.ulimits, &names(&self.ulimit_rm), |limit| limit.name.clone());
-        put(&mut spec.ulimits, read(&self.ulimit_add, ulimit)?, |limit| limit.name.clone());
+        put(&mut spec.ulimits, read_all(&self.ulimit_add, ulimit)?, |limit| limit.name.clone());
         missing.remove("device", devices, &paths(&self.device_rm), |device| clean_path(&device.path));
-        put(devices, read(&self.device_add, device)?, |device| clean_path(&device.path));
+        put(devices, read_all(&self.device_add, device)?, |device| clean_path(&device.path));
         let sysctls: Vec<String> = labels(&self.sysctl_rm)?.into_keys().collect();
         missing.remove("sysctl", &mut spec.sysctls.keys().collect(), &sysctls, |name| (*name).clone());
         edit_labels(&mut spec.sysctls, &sysctls, &self.sysctl_add)?;
@@ -199,10 +200,6 @@ fn put<T>(list: &mut Vec<T>, added: Vec<T>, key_of: impl Fn(&T) -> String) {
             None => list.push(item),
         }
     }
-}
-
-fn read<T>(texts: &[String], one: impl Fn(&str) -> anyhow::Result<T>) -> anyhow::Result<Vec<T>> {
-    texts.iter().map(|text| one(text)).collect()
 }
 
 fn mount(text: &str) -> anyhow::Result<Mount> {

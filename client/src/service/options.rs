@@ -12,6 +12,7 @@ use crate::flags::disks::DiskFlags;
 use crate::flags::health::HealthFlags;
 use crate::flags::labels::labels;
 use crate::flags::limits::parse_swap;
+use crate::flags::values::set;
 use crate::flags::words::words;
 use crate::format::units::parse_size;
 
@@ -283,12 +284,6 @@ impl CgroupFlags {
             limits.extend(given.iter().cloned());
             limits.retain(|_, value| *value > 0);
         }
-    }
-}
-
-fn set<T>(place: &mut T, given: Option<T>) {
-    if let Some(value) = given {
-        *place = value;
     }
 }
 

@@ -8,6 +8,7 @@ use skep_proto::model::{Affinity, GenericResource, Placement, Platform, Strategy
 
 use crate::error::usage;
 use crate::flags::placement::constraint;
+use crate::flags::values::read_all;
 use crate::format::units::parse_duration;
 
 /// The flags that take a single value. If the user omits a flag, its value in the spec does not
@@ -121,10 +122,10 @@ impl PlacementLists {
     /// # Errors
     /// If the value of a flag is invalid.
     pub(super) fn apply(&self, task: &mut TaskSpec) -> anyhow::Result<()> {
-        task.placement.preferred = read(&self.constraint_pref, constraint)?;
+        task.placement.preferred = read_all(&self.constraint_pref, constraint)?;
         task.placement.affinities = affinities(&self.affinity, &self.anti_affinity).collect();
-        task.placement.platforms = read(&self.platform, platform)?;
-        task.generic_reservations = read(&self.generic_resource, generic_resource)?;
+        task.placement.platforms = read_all(&self.platform, platform)?;
+        task.generic_reservations = read_all(&self.generic_resource, generic_resource)?;
         Ok(())
     }
 }
@@ -137,17 +138,17 @@ impl PlacementEdits {
     /// If the value of a flag is invalid.
     pub(super) fn apply(&self, task: &mut TaskSpec) -> anyhow::Result<Vec<String>> {
         let (placement, mut missing) = (&mut task.placement, Vec::new());
-        let gone = read(&self.constraint_pref_rm, constraint)?.iter().map(ToString::to_string).collect();
-        let added = read(&self.constraint_pref_add, constraint)?;
+        let gone = read_all(&self.constraint_pref_rm, constraint)?.iter().map(ToString::to_string).collect();
+        let added = read_all(&self.constraint_pref_add, constraint)?;
         missing.extend(edit(&mut placement.preferred, ToString::to_string, ("soft constraint", gone), added));
         let gone = affinities(&self.affinity_rm, &[]).map(|rule| rule.service).collect();
         let added = affinities(&self.affinity_add, &self.anti_affinity_add).collect();
         missing.extend(edit(&mut placement.affinities, |rule| rule.service.clone(), ("affinity", gone), added));
-        let gone = read(&self.platform_rm, platform)?.iter().map(ToString::to_string).collect();
-        let added = read(&self.platform_add, platform)?;
+        let gone = read_all(&self.platform_rm, platform)?.iter().map(ToString::to_string).collect();
+        let added = read_all(&self.platform_add, platform)?;
         missing.extend(edit(&mut placement.platforms, ToString::to_string, ("platform", gone), added));
         let gone = ("generic resource", self.generic_resource_rm.clone());
-        let added = read(&self.generic_resource_add, generic_resource)?;
+        let added = read_all(&self.generic_resource_add, generic_resource)?;
         missing.extend(edit(&mut task.generic_reservations, |it| it.kind.clone(), gone, added));
         Ok(missing)
     }
@@ -167,10 +168,6 @@ fn edit<T>(list: &mut Vec<T>, key: fn(&T) -> String, (kind, gone): (&str, Vec<St
         }
     }
     messages
-}
-
-fn read<T>(texts: &[String], one: fn(&str) -> anyhow::Result<T>) -> anyhow::Result<Vec<T>> {
-    texts.iter().map(|text| one(text)).collect()
 }
 
 fn affinities<'a>(with: &'a [String], against: &'a [String]) -> impl Iterator<Item = Affinity> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use clap::Args;
 use skep_common::terminal::escape_line;
 use skep_proto::pb;
 
@@ -9,15 +10,19 @@ use crate::format::units::short_id;
 use crate::json::id_text;
 
 /// Options for the prefix of log lines.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Args, Clone, Copy, Debug, Default)]
 pub(super) struct PrefixStyle {
-    /// Whether lines have no prefix.
+    /// Do not neatly format logs
+    #[arg(long)]
     pub(super) raw: bool,
-    /// Whether the prefix contains no task ids.
+    /// Do not include task ids in output
+    #[arg(long)]
     pub(super) no_task_ids: bool,
-    /// Whether ids are printed in full.
+    /// Do not truncate output
+    #[arg(long)]
     pub(super) no_trunc: bool,
-    /// Whether the prefix contains ids instead of names.
+    /// Do not map ids to names in output
+    #[arg(long)]
     pub(super) no_resolve: bool,
 }
 

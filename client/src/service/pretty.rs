@@ -30,7 +30,7 @@ pub(super) fn pretty(service: &Value) -> String {
     resources(&mut lines, &task["Resources"]);
     lines.push(format!("Endpoint Mode:\t{}", word(&spec["EndpointSpec"]["Mode"])));
     ports(&mut lines, &service["Endpoint"]["Ports"]);
-    lines.extend(spec["Routes"].as_array().into_iter().flatten().map(|route| format!("Route:\t\t{}", word(route))));
+    lines.extend(items(&spec["Routes"]).map(|route| format!("Route:\t\t{}", word(route))));
     lines.join("\n") + "\n"
 }
 
@@ -80,7 +80,7 @@ fn placement(lines: &mut Vec<String>, part: &Value) {
     if let Some(list) = part["Constraints"].as_array() {
         lines.push(format!(" Constraints:\t[{}]", list.iter().map(word).collect::<Vec<_>>().join(" ")));
     }
-    for preference in part["Preferences"].as_array().into_iter().flatten() {
+    for preference in items(&part["Preferences"]) {
         lines.push(format!(" Preference:\tspread={}", word(&preference["Spread"]["SpreadDescriptor"])));
     }
     if !part["MaxReplicas"].is_null() {
@@ -157,6 +157,11 @@ pub(super) fn span(nanos: &Value) -> String {
 /// Converts billionths of a CPU to a decimal number.
 pub(crate) fn cpus(nanos: u64) -> String {
     skep_common::decimal::format(nanos, 9)
+}
+
+/// Returns the items of a list. Any other value has none.
+pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::pretty::{span, word};
+use super::pretty::{items, span, word};
 
 /// The fields of a mount, a secret or a config, each with its label.
 const MOUNT: [(&str, &str); 4] =
@@ -32,14 +32,14 @@ pub(super) fn options(lines: &mut Vec<String>, task: &Value) {
         );
     }
     let limit = |limit: &Value| format!(" {}: {}:{}", word(&limit["Name"]), limit["Soft"], limit["Hard"]);
-    section(lines, "Ulimits", list(&spec["Ulimits"]).map(limit));
+    section(lines, "Ulimits", items(&spec["Ulimits"]).map(limit));
     for (heading, labels) in [("Mounts", &MOUNT[..]), ("Configs", &FILE), ("Secrets", &FILE)] {
         let mut shown = Vec::new();
-        list(&spec[heading]).for_each(|item| fields(&mut shown, item, labels));
+        items(&spec[heading]).for_each(|item| fields(&mut shown, item, labels));
         section(lines, heading, shown.into_iter());
     }
     for (heading, part) in [("Pre Start", "PreStart"), ("Post Start", "PostStart"), ("Pre Stop", "PreStop")] {
-        section(lines, heading, list(&spec[part]).map(|hook| format!(" {}", text(&hook["Command"]))));
+        section(lines, heading, items(&spec[part]).map(|hook| format!(" {}", text(&hook["Command"]))));
     }
     let mut driver = Vec::new();
     fields(&mut driver, &task["LogDriver"], &[("/Name", "Name"), ("/Options", "LogOpts")]);
@@ -68,10 +68,6 @@ fn section(lines: &mut Vec<String>, heading: &str, content: impl Iterator<Item =
     let mut content = content.peekable();
     lines.extend(content.peek().map(|_| format!("{heading}:")));
     lines.extend(content);
-}
-
-fn list(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
 }
 
 fn text(value: &Value) -> String {

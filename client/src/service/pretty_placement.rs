@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::pretty::{span, word};
+use super::pretty::{items, span, word};
 
 /// Adds the mode of a service, and the settings of a job.
 pub(super) fn mode(lines: &mut Vec<String>, spec: &Value) {
@@ -49,10 +49,6 @@ pub(crate) fn generic_resources(resources: &Value) -> impl Iterator<Item = Strin
             entry.get("NamedResourceSpec").filter(|part| !part.is_null()).unwrap_or(&entry["DiscreteResourceSpec"]);
         format!(" Generic Resource:\t{}={}", word(&part["Kind"]), word(&part["Value"]))
     })
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 /// Adds one line for each field that is set. Each field is given as a key and a label.

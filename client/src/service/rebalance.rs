@@ -11,7 +11,6 @@ use tokio::time::{sleep, sleep_until};
 
 use crate::connect::Daemon;
 use crate::error::timed_out;
-use crate::exit::Exit;
 use crate::format::units::parse_duration;
 use crate::output::{print, print_to_stderr};
 use crate::wait::{PollPauses, WaitFlags, retry_after_delay};
@@ -34,18 +33,18 @@ pub(crate) struct RebalanceFlags {
 ///
 /// # Errors
 /// If the tasks of the service cannot move, if a move fails, or after a timeout.
-pub(super) async fn run(daemon: &Daemon, flags: &RebalanceFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run(daemon: &Daemon, flags: &RebalanceFlags) -> anyhow::Result<()> {
     let found = super::get(daemon, &flags.service).await?;
     let name = super::name(&found);
     if let Some(warning) = found.spec.clone().and_then(|spec| volume_warning(&spec.try_into().ok()?)) {
         print_to_stderr(&warning)?;
     }
     if flags.dry_run {
-        return print(&describe(name, &ask(daemon, &found, true).await?)).map(|()| Exit::Done);
+        return print(&describe(name, &ask(daemon, &found, true).await?));
     }
     let deadline = WaitFlags { timeout: flags.timeout, ..WaitFlags::default() }.deadline();
     tokio::select! {
-        done = move_all(daemon, &found) => done.map(|()| Exit::Done),
+        done = move_all(daemon, &found) => done,
         () = sleep_until(deadline) => Err(timed_out(format!(
             "failed to rebalance service {name} in time: the begun moves continue; repeat the command for the others"
         ))),

@@ -8,7 +8,7 @@ use super::settings::set_replicas;
 use super::update::change;
 use super::{get, paused_scale};
 use crate::connect::Daemon;
-use crate::error::{all, split_results, usage};
+use crate::error::{all, in_turn, split_results, usage};
 use crate::exit::Exit;
 use crate::output::print;
 use crate::wait::{WaitFlags, converge_until};
@@ -33,10 +33,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &ScaleFlags) -> anyhow::Result<E
     // changed.
     let targets: Vec<(&str, u32)> = flags.targets.iter().map(|text| target(text)).collect::<anyhow::Result<_>>()?;
     let deadline = flags.wait.deadline();
-    let mut results = Vec::new();
-    for (word, replicas) in targets {
-        results.push(scale(daemon, word, replicas).await);
-    }
+    let results = in_turn(targets.into_iter().map(|(word, replicas)| scale(daemon, word, replicas))).await;
     let (scaled, mut errors) = split_results(results);
     if !flags.wait.detach {
         for service in &scaled {

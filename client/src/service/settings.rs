@@ -13,6 +13,7 @@ use skep_proto::model::{
 use super::job::flags::JobFlags;
 use super::placement::PlacementSettings;
 use crate::error::usage;
+use crate::flags::values::set;
 use crate::flags::words::words;
 use crate::format::units::{parse_cpus, parse_duration, parse_size};
 
@@ -157,8 +158,8 @@ impl ServiceSettings {
         self.restart.apply(&mut spec.task.restart);
         self.rollout.apply(spec);
         self.autoscale.apply(spec, self.replicas.is_some())?;
-        set(&mut spec.min_available, self.min_available.as_ref());
-        set(&mut spec.task.on_disconnect, self.on_disconnect.as_ref());
+        set(&mut spec.min_available, self.min_available);
+        set(&mut spec.task.on_disconnect, self.on_disconnect);
         Ok(())
     }
 }
@@ -224,23 +225,23 @@ impl ContainerSettings {
         if let Some(text) = &self.entrypoint {
             spec.command = if text.is_empty() { vec![String::new()] } else { words(text)? };
         }
-        set(&mut spec.dir, self.workdir.as_ref());
-        set(&mut spec.user, self.user.as_ref());
-        set(&mut spec.hostname, self.hostname.as_ref());
-        set(&mut spec.read_only, self.read_only.as_ref());
-        set(&mut spec.stop_signal, self.stop_signal.as_ref());
-        set(&mut spec.stop_grace, self.stop_grace_period.as_ref());
+        set(&mut spec.dir, self.workdir.clone());
+        set(&mut spec.user, self.user.clone());
+        set(&mut spec.hostname, self.hostname.clone());
+        set(&mut spec.read_only, self.read_only);
+        set(&mut spec.stop_signal, self.stop_signal.clone());
+        set(&mut spec.stop_grace, self.stop_grace_period);
         self.options.apply(spec)
     }
 }
 
 impl ResourceSettings {
     fn apply(&self, limits: &mut Resources, reservations: &mut Resources) {
-        set(&mut limits.nano_cpus, self.limit_cpu.as_ref());
-        set(&mut limits.memory_bytes, self.limit_memory.as_ref());
-        set(&mut limits.pids, self.limit_pids.as_ref());
-        set(&mut reservations.nano_cpus, self.reserve_cpu.as_ref());
-        set(&mut reservations.memory_bytes, self.reserve_memory.as_ref());
+        set(&mut limits.nano_cpus, self.limit_cpu);
+        set(&mut limits.memory_bytes, self.limit_memory);
+        set(&mut limits.pids, self.limit_pids);
+        set(&mut reservations.nano_cpus, self.reserve_cpu);
+        set(&mut reservations.memory_bytes, self.reserve_memory);
     }
 }
 
@@ -251,21 +252,15 @@ impl RestartSettings {
             ConditionArg::OnFailure => RestartCondition::OnFailure,
             ConditionArg::Any => RestartCondition::Any,
         });
-        set(&mut policy.condition, condition.as_ref());
-        set(&mut policy.delay, self.restart_delay.as_ref());
-        set(&mut policy.max_delay, self.restart_max_delay.map(|limit| limit.max(Duration::from_millis(1))).as_ref());
+        set(&mut policy.condition, condition);
+        set(&mut policy.delay, self.restart_delay);
+        set(&mut policy.max_delay, self.restart_max_delay.map(|limit| limit.max(Duration::from_millis(1))));
         if let Some(most) = self.restart_max_attempts {
             policy.max_attempts = (most != 0).then_some(most);
         }
         if let Some(window) = self.restart_window {
             policy.window = (!window.is_zero()).then_some(window);
         }
-    }
-}
-
-fn set<T: Clone>(place: &mut T, given: Option<&T>) {
-    if let Some(value) = given {
-        place.clone_from(value);
     }
 }
 

@@ -1,17 +1,14 @@
 //! The `service ps` and `node ps` commands. Older tasks of a slot are listed below its newest task.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
 use skep_proto::model::{Moment, PortConfig, PublishMode};
 use skep_proto::pb;
 
-use super::list::port_words;
 use crate::connect::{Daemon, resolve_self};
 use crate::error::all;
-use crate::exit::Exit;
 use crate::format::filter::ListFilters;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
@@ -91,9 +88,9 @@ struct TaskDisplay {
 ///
 /// # Errors
 /// If a service does not exist or a flag is invalid.
-pub(super) async fn run_for_services(daemon: &Daemon, flags: ServiceTasksFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run_for_services(daemon: &Daemon, flags: ServiceTasksFlags) -> anyhow::Result<()> {
     let of = |service| pb::ListTasksRequest { services: vec![service], ..Default::default() };
-    let exit = run(daemon, &flags.tasks, flags.services.iter().cloned().map(of).map(Ok).collect()).await?;
+    run(daemon, &flags.tasks, flags.services.iter().cloned().map(of).map(Ok).collect()).await?;
     if flags.tasks.list.is_table() {
         let services = daemon
             .control()
@@ -103,7 +100,7 @@ pub(super) async fn run_for_services(daemon: &Daemon, flags: ServiceTasksFlags) 
         let mut notes = entries.flat_map(|entry| scale_note(&entry, now()).into_iter().chain(entry.warnings));
         notes.try_for_each(|note| crate::output::print_to_stderr(&note))?;
     }
-    Ok(exit)
+    Ok(())
 }
 
 /// Describes the load of an autoscaled service, and the last change in its number of replicas.
@@ -113,7 +110,7 @@ fn scale_note(entry: &pb::ServiceEntry, now: Moment) -> Option<String> {
     let (name, min, max) = (super::name(service), settings.min_replicas, settings.max_replicas);
     let load = if entry.load.is_empty() { "the load is not known yet" } else { &entry.load };
     let last = service.last_scale.as_ref().map(|last| {
-        let when = crate::format::units::ago(age(now, last.at)).to_lowercase();
+        let when = crate::format::units::ago(now.since(Moment(last.at))).to_lowercase();
         format!("; scaled from {} to {} replicas {when}: {}", last.from, last.to, last.reason)
     });
     Some(format!("{name} scales between {min} and {max} replicas: {load}{}", last.unwrap_or_default()))
@@ -127,7 +124,7 @@ pub(crate) async fn run(
     daemon: &Daemon,
     flags: &TasksFlags,
     requests: Vec<anyhow::Result<pb::ListTasksRequest>>,
-) -> anyhow::Result<Exit> {
+) -> anyhow::Result<()> {
     let mut filters = flags.list.filters(&FILTERS)?;
     filters.expect_words("desired-state", &["running", "shutdown", "accepted", "ready", "remove"])?;
     filters.expect_words("state", &STATES)?;
@@ -147,8 +144,7 @@ pub(crate) async fn run(
         let listing = listing(entries.into_values().collect(), &filters, display);
         if flags.no_trunc { flags.list.show_whole(&listing)? } else { flags.list.show(&listing)? }
     }
-    all(errors)?;
-    Ok(Exit::Done)
+    all(errors)
 }
 
 async fn entries_of(
@@ -232,22 +228,17 @@ impl DisplayedTask {
         let id = self.id();
         let (status, displayed_state) = (self.task.status.clone().unwrap_or_default(), displayed_state(&self.entry));
         let image = if display.whole { &self.entry.image } else { without_digest(&self.entry.image) };
-        let own: Vec<_> = self.host_ports(&status).iter().map(port_words).collect();
         Row::new(json!({
             "ID": if display.whole { &id } else { short_id(&id) },
             "Name": task_name(&self.name, is_history),
             "Image": image,
             "Node": self.node,
             "DesiredState": state(desired_word(self.task.desired)),
-            "CurrentState": current_state(displayed_state.word, age(display.now, displayed_state.at)),
+            "CurrentState": current_state(displayed_state.word, display.now.since(Moment(displayed_state.at))),
             "Error": task_error(&displayed_state.error, &self.entry.next_step, !display.whole),
-            "Ports": ports(&own),
+            "Ports": ports(&self.host_ports(&status)),
         }))
     }
-}
-
-fn age(now: Moment, at: u64) -> Duration {
-    now.since(Moment(at))
 }
 
 #[cfg(test)]

@@ -5,11 +5,12 @@ use clap::Subcommand;
 use super::deploy::{self, DeployFlags, PlanFlags, StackRollbackFlags};
 use super::files::{self, ConfigFlags};
 use super::follow::{self, EnvCommand, FollowFlags, UnfollowFlags};
-use super::list::{self, StackHistoryFlags, StackServicesFlags, StackTasksFlags, StacksFlags};
+use super::list::{self, StackHistoryFlags, StackServicesFlags, StackTasksFlags};
 use super::logs::{self, StackLogsFlags};
 use super::remove::{self, StackRemoveFlags};
 use crate::connect::Daemon;
 use crate::exit::Exit;
+use crate::list::ListFlags;
 
 /// The commands for stacks.
 #[derive(Debug, Subcommand)]
@@ -30,7 +31,7 @@ pub(crate) enum StackCommand {
     Env(EnvCommand),
     /// List stacks
     #[command(visible_alias = "list")]
-    Ls(StacksFlags),
+    Ls(ListFlags),
     /// List the tasks in the stack
     Ps(StackTasksFlags),
     /// List the services in the stack
@@ -59,19 +60,20 @@ pub(crate) enum StackCommand {
 pub(crate) async fn run(host: &str, command: StackCommand) -> anyhow::Result<Exit> {
     let daemon = Daemon::connect(host);
     match command {
-        StackCommand::Config(flags) => files::config(&flags),
-        StackCommand::Deploy(flags) => deploy::deploy(&daemon.await?, &flags).await,
-        StackCommand::Plan(flags) => deploy::plan(&daemon.await?, &flags).await,
-        StackCommand::Rollback(flags) => deploy::rollback(&daemon.await?, &flags).await,
-        StackCommand::Follow(flags) => follow::follow(&daemon.await?, &flags).await,
-        StackCommand::Unfollow(flags) => follow::unfollow(&daemon.await?, &flags).await,
-        StackCommand::Env(command) => follow::env(&daemon.await?, command).await,
-        StackCommand::Ls(flags) => list::stacks(&daemon.await?, &flags).await,
-        StackCommand::Ps(flags) => list::tasks(&daemon.await?, &flags).await,
-        StackCommand::Services(flags) => list::services(&daemon.await?, &flags).await,
-        StackCommand::History(flags) => list::history(&daemon.await?, &flags).await,
-        StackCommand::Logs(flags) => logs::run(&daemon.await?, &flags).await,
-        StackCommand::PurgeLogs { stack } => crate::history::purge::run(&daemon.await?, stack, Vec::new()).await,
-        StackCommand::Rm(flags) => remove::run(&daemon.await?, &flags).await,
+        StackCommand::Config(flags) => files::config(&flags)?,
+        StackCommand::Deploy(flags) => return deploy::deploy(&daemon.await?, &flags).await,
+        StackCommand::Plan(flags) => deploy::plan(&daemon.await?, &flags).await?,
+        StackCommand::Rollback(flags) => return deploy::rollback(&daemon.await?, &flags).await,
+        StackCommand::Follow(flags) => return follow::follow(&daemon.await?, &flags).await,
+        StackCommand::Unfollow(flags) => follow::unfollow(&daemon.await?, &flags).await?,
+        StackCommand::Env(command) => return follow::env(&daemon.await?, command).await,
+        StackCommand::Ls(flags) => list::stacks(&daemon.await?, &flags).await?,
+        StackCommand::Ps(flags) => list::tasks(&daemon.await?, &flags).await?,
+        StackCommand::Services(flags) => list::services(&daemon.await?, &flags).await?,
+        StackCommand::History(flags) => list::history(&daemon.await?, &flags).await?,
+        StackCommand::Logs(flags) => logs::run(&daemon.await?, &flags).await?,
+        StackCommand::PurgeLogs { stack } => crate::history::purge::run(&daemon.await?, stack, Vec::new()).await?,
+        StackCommand::Rm(flags) => return remove::run(&daemon.await?, &flags).await,
     }
+    Ok(Exit::Done)
 }

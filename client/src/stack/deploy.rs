@@ -229,7 +229,7 @@ async fn check(daemon: &Daemon, stack: &Stack, request: pb::DeployStackRequest) 
     refuse_problems("deploy", stack, control(daemon).get_stack_plan(request).await?.get_ref().problems.iter())
 }
 
-pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<Exit> {
+pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<()> {
     let mut notices = Notices::default();
     let (mut stack, running, files) = flags.request.read(daemon, flags.stack.as_deref(), &mut notices).await?;
     let (builds, mut spec) = (StackBuilds::of(&stack, &running)?, stack.spec.clone());
@@ -248,8 +248,7 @@ pub(super) async fn plan(daemon: &Daemon, flags: &PlanFlags) -> anyhow::Result<E
     let mut planned = control(daemon).get_stack_plan(request).await?.into_inner();
     refuse_problems("plan", &stack, planned.problems.iter().filter(|problem| !problem.missing))?;
     plan::name_networks(&mut planned, &stack.spec, &network_names(daemon).await?);
-    print(&(preparation + &plan::describe(&stack, &planned)))?;
-    Ok(Exit::Done)
+    print(&(preparation + &plan::describe(&stack, &planned)))
 }
 
 pub(super) async fn rollback(daemon: &Daemon, flags: &StackRollbackFlags) -> anyhow::Result<Exit> {

@@ -13,7 +13,6 @@ use skep_compose::{LoadOptions, Project, ProjectFiles, Remark, STANDARD_INPUT, S
 use super::follow::FollowedDeploy;
 use super::notices::Notices;
 use crate::error;
-use crate::exit::Exit;
 use crate::output::{print_exact, print_to_stderr};
 
 /// Maximum size of a file in bytes. The limit protects against endless input.
@@ -149,11 +148,11 @@ pub(super) fn refuse_remarks(remarks: &[Remark]) -> anyhow::Result<()> {
 
 /// Validates the Compose files and prints them as one file. A missing env file or secret causes
 /// only a warning, because the output does not include their content.
-pub(super) fn config(flags: &ConfigFlags) -> anyhow::Result<Exit> {
+pub(super) fn config(flags: &ConfigFlags) -> anyhow::Result<()> {
     let project = flags.files.project(flags.stack.as_deref(), flags.skip_interpolation)?;
     // Users commit this file, so it must have neither their paths nor the values of `.env`.
     if let Some(text) = &project.generated {
-        return print_exact(text).map(|()| Exit::Done);
+        return print_exact(text);
     }
     if !flags.skip_interpolation {
         let (Stack { remarks, .. }, problems) =
@@ -164,6 +163,5 @@ pub(super) fn config(flags: &ConfigFlags) -> anyhow::Result<Exit> {
         refuse_remarks(&problems)?;
         remarks.missing.iter().try_for_each(|remark| print_to_stderr(&format!("WARNING: {remark}")))?;
     }
-    print_exact(&project.to_yaml())?;
-    Ok(Exit::Done)
+    print_exact(&project.to_yaml())
 }

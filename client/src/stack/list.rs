@@ -12,22 +12,13 @@ use skep_proto::pb::{self, StackOrigin, StackState};
 
 use super::follow;
 use crate::connect::Daemon;
-use crate::exit::Exit;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::{ago, natural_cmp};
 use crate::list::{ListFlags, collect};
 use crate::output::{now, print_to_stderr};
 use crate::service;
-use crate::service::list::ServicesFlags;
 use crate::service::tasks::TasksFlags;
-
-/// Flags of `stack ls`.
-#[derive(Args, Clone, Debug)]
-pub(crate) struct StacksFlags {
-    #[command(flatten)]
-    list: ListFlags,
-}
 
 /// Flags of `stack ps`.
 #[derive(Args, Clone, Debug)]
@@ -43,7 +34,7 @@ pub(crate) struct StackTasksFlags {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct StackServicesFlags {
     #[command(flatten)]
-    services: ServicesFlags,
+    list: ListFlags,
     /// Name of the stack
     #[arg(value_name = "STACK")]
     stack: String,
@@ -123,8 +114,8 @@ fn should_keep_running(spec: &pb::ServiceSpec) -> bool {
     })
 }
 
-pub(super) async fn stacks(daemon: &Daemon, flags: &StacksFlags) -> anyhow::Result<Exit> {
-    let filters = flags.list.filters(&["name"])?;
+pub(super) async fn stacks(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<()> {
+    let filters = flags.filters(&["name"])?;
     let mut counts = BTreeMap::<String, usize>::new();
     let (mut asleep, mut degraded) = (BTreeSet::new(), BTreeSet::new());
     let mut tasks = BTreeMap::<String, Vec<pb::TaskSpec>>::new();
@@ -138,7 +129,7 @@ pub(super) async fn stacks(daemon: &Daemon, flags: &StacksFlags) -> anyhow::Resu
     }
     let confined = BTreeMap::from_iter(tasks.into_iter().map(|(name, tasks)| (name, stack_word(tasks.into_iter()))));
     let followed: BTreeMap<_, _> = follow::followers(daemon).await?.iter().flat_map(follow::rows).collect();
-    if !flags.list.is_quiet() {
+    if !flags.is_quiet() {
         for name in followed.keys() {
             counts.entry(name.clone()).or_default();
         }
@@ -167,18 +158,17 @@ pub(super) async fn stacks(daemon: &Daemon, flags: &StacksFlags) -> anyhow::Resu
         (true, true) => &CONFINED_COLUMNS[..],
         (false, shows_mark) => &STACK_COLUMNS[..STACK_COLUMNS.len() - usize::from(!shows_mark)],
     };
-    flags.list.show(&Listing { columns, rows, id_field: "Name" })?;
-    Ok(Exit::Done)
+    flags.show(&Listing { columns, rows, id_field: "Name" })
 }
 
-pub(super) async fn tasks(daemon: &Daemon, flags: &StackTasksFlags) -> anyhow::Result<Exit> {
+pub(super) async fn tasks(daemon: &Daemon, flags: &StackTasksFlags) -> anyhow::Result<()> {
     let services = existing_specs(daemon, &flags.stack).await?.into_iter().map(|spec| spec.name).collect();
     service::tasks::run(daemon, &flags.tasks, vec![Ok(pb::ListTasksRequest { services, ..Default::default() })]).await
 }
 
-pub(super) async fn services(daemon: &Daemon, flags: &StackServicesFlags) -> anyhow::Result<Exit> {
+pub(super) async fn services(daemon: &Daemon, flags: &StackServicesFlags) -> anyhow::Result<()> {
     let names = existing_specs(daemon, &flags.stack).await?.into_iter().map(|spec| spec.name).collect();
-    service::list::run_for(daemon, &flags.services, names).await
+    service::list::run(daemon, &flags.list, names).await
 }
 
 /// Returns the history of a stack and the state of its services. Both are empty for an unknown stack.
@@ -187,7 +177,7 @@ pub(super) async fn progress(daemon: &Daemon, name: &str) -> anyhow::Result<pb::
     Ok(reports.message().await?.unwrap_or_default())
 }
 
-pub(super) async fn history(daemon: &Daemon, flags: &StackHistoryFlags) -> anyhow::Result<Exit> {
+pub(super) async fn history(daemon: &Daemon, flags: &StackHistoryFlags) -> anyhow::Result<()> {
     flags.list.filters(&[])?;
     let name = &flags.stack;
     let stack = progress(daemon, name).await?.stack;
@@ -203,7 +193,7 @@ pub(super) async fn history(daemon: &Daemon, flags: &StackHistoryFlags) -> anyho
     if flags.list.is_table() {
         follow::summary(&follow::followers(daemon).await?, name).map_or(Ok(()), |text| print_to_stderr(&text))?;
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 fn revision_row(revision: &pb::StackRevision, now: Moment) -> Row {

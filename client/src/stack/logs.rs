@@ -6,7 +6,6 @@ use skep_proto::pb;
 
 use super::list::specs_of;
 use crate::connect::Daemon;
-use crate::exit::Exit;
 use crate::service::logs::{ServiceLogStyle, print_logs, print_past};
 
 /// Flags of `stack logs`.
@@ -23,12 +22,12 @@ pub(crate) struct StackLogsFlags {
 }
 
 /// Prints the logs of the services of a stack in chronological order.
-pub(super) async fn run(daemon: &Daemon, flags: &StackLogsFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run(daemon: &Daemon, flags: &StackLogsFlags) -> anyhow::Result<()> {
     let stack = &flags.stack;
     let all: Vec<String> = specs_of(daemon, stack).await?.into_iter().map(|spec| spec.name).collect();
     let target = pb::HistoryQuery { stack: stack.clone(), refs: flags.services.clone(), ..Default::default() };
     if !stack.is_empty() && print_past(daemon, &flags.style, target, &all).await? {
-        return Ok(Exit::Done);
+        return Ok(());
     }
     ensure!(!all.is_empty(), "find stack {stack}; see `skep stack ls`, or add `--since 14d` if it was removed");
     let find = |name: &str| all.iter().find(|other| other.eq_ignore_ascii_case(name)).cloned();

@@ -9,6 +9,7 @@ use super::list::{all_specs, belongs_to};
 use crate::connect::Daemon;
 use crate::json::id_text;
 use crate::list::collect;
+use crate::object;
 
 /// A network, secret or config of a stack.
 pub(super) struct StackPart {
@@ -21,9 +22,7 @@ pub(super) struct StackPart {
 pub(super) async fn parts_of(daemon: &Daemon, stack: &str) -> anyhow::Result<Vec<StackPart>> {
     let mut parts = Vec::new();
     for kind in [ObjectKind::Network, ObjectKind::Secret, ObjectKind::Config] {
-        let request = pb::ListObjectsRequest { kind: pb::ObjectKind::from(kind).into(), ..Default::default() };
-        let replies = collect(daemon.control().list_objects(request).await?.into_inner()).await?;
-        let objects = replies.into_iter().filter_map(|reply| reply.object).filter_map(|it| it.meta.zip(it.spec));
+        let objects = object::get_all(daemon, kind).await?.into_iter().filter_map(|it| it.meta.zip(it.spec));
         let own = objects.filter(|(_, spec)| belongs_to(&spec.labels, stack));
         parts.extend(own.map(|(meta, spec)| StackPart { id: meta.id, title: format!("{kind} {}", spec.name) }));
     }

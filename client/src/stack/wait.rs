@@ -21,7 +21,7 @@ use crate::format::units::go_duration;
 use crate::last_lines::LastLines;
 use crate::output::{draw_progress, print, print_to_stderr, progress_output};
 use crate::route::wait::announce;
-use crate::wait::{WaitFlags, retry_after_delay, warn};
+use crate::wait::{WaitFlags, warn, watch};
 
 /// Interval at which the command fetches the log lines of failing services while it waits.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
@@ -155,9 +155,10 @@ pub(super) async fn until(
     mut is_over: impl FnMut(&mut pb::StackProgress) -> anyhow::Result<bool>,
 ) -> anyhow::Result<Exit> {
     let mut last = None;
+    let open = async || daemon.control().watch_stack(pb::RefRequest { r#ref: name.to_owned() }).await;
     let take = |progress: pb::StackProgress| is_over(last.insert(progress));
     tokio::select! {
-        done = follow(daemon, name, take) => warn(&last.unwrap_or_default().warnings).and(done).map(|()| Exit::Done),
+        done = watch("stack", open, take) => warn(&last.unwrap_or_default().warnings).and(done).map(|()| Exit::Done),
         () = sleep_until(deadline) => {
             last.iter_mut().for_each(pb::StackProgress::forgo_certificates);
             if last.as_mut().map_or(Ok(false), is_over)? {
@@ -169,34 +170,5 @@ pub(super) async fn until(
             print(&format!("Operation continuing in background.\nUse `skep stack ps {name}` to check progress.\n"))?;
             Ok(Exit::Failed)
         }
-    }
-}
-
-/// Watches a stack. Restarts the watch if the leader changes.
-async fn follow(
-    daemon: &Daemon,
-    name: &str,
-    mut take: impl FnMut(pb::StackProgress) -> anyhow::Result<bool>,
-) -> anyhow::Result<()> {
-    let mut tries = 0;
-    loop {
-        let error = match daemon.control().watch_stack(pb::RefRequest { r#ref: name.to_owned() }).await {
-            Err(status) => status,
-            Ok(response) => {
-                let mut reports = response.into_inner();
-                loop {
-                    let progress = match reports.message().await {
-                        Ok(Some(progress)) => progress,
-                        Ok(None) => break Status::unavailable("the daemon ended the watch of the stack"),
-                        Err(status) => break status,
-                    };
-                    tries = 0;
-                    if take(progress)? {
-                        return Ok(());
-                    }
-                }
-            }
-        };
-        retry_after_delay(&mut tries, error).await?;
     }
 }

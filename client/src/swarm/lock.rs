@@ -18,10 +18,6 @@ use crate::wait::PollPauses;
 /// need only milliseconds, but a machine can be under heavy load.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Flags of `swarm unlock`.
-#[derive(Args, Clone, Debug)]
-pub(crate) struct UnlockFlags {}
-
 /// Flags of `swarm unlock-key`.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct UnlockKeyFlags {

@@ -12,11 +12,12 @@ use tonic::Code;
 use super::{NO_CLUSTER, lock};
 use crate::connect::{Daemon, TRIES_MAX};
 use crate::error::usage;
+use crate::flags::values::set;
 use crate::format::units::parse_duration;
 use crate::output::print;
 
 /// Flags of `swarm update`. If a flag is omitted, its setting does not change.
-#[derive(Args, Clone, Debug, Default)]
+#[derive(Args, Clone, Debug, Default, PartialEq)]
 pub(crate) struct SwarmUpdateFlags {
     /// Interval between two heartbeats of a node; a node is down after three intervals without a
     /// heartbeat
@@ -97,36 +98,16 @@ async fn change(daemon: &Daemon, flags: &SwarmUpdateFlags) -> anyhow::Result<()>
 
 impl SwarmUpdateFlags {
     fn changes_anything(&self) -> bool {
-        self.dispatcher_heartbeat.is_some()
-            || self.acme.is_given()
-            || self.edge.is_given()
-            || self.daemon_grace_period.is_some()
-            || self.task_history_limit.is_some()
-            || self.notify.is_some()
-            || self.cert_expiry.is_some()
-            || self.autolock.is_some()
-            || self.encrypt_data_path.is_some()
-            || !self.deny_option.is_empty()
-            || !self.allow_option.is_empty()
+        *self != Self::default()
     }
 
     /// Applies the flags to the spec.
     fn edit(&self, mut spec: pb::ClusterSpec) -> pb::ClusterSpec {
-        if let Some(period) = self.dispatcher_heartbeat {
-            spec.heartbeat_ms = millis(period);
-        }
-        if let Some(period) = self.daemon_grace_period {
-            spec.daemon_grace_ms = Some(millis(period));
-        }
-        if let Some(limit) = self.task_history_limit {
-            spec.task_history_limit = limit;
-        }
-        if let Some(life) = self.cert_expiry {
-            spec.certificate_life_ms = millis(life);
-        }
-        if let Some(autolock) = self.autolock {
-            spec.autolock = autolock;
-        }
+        set(&mut spec.heartbeat_ms, self.dispatcher_heartbeat.map(millis));
+        spec.daemon_grace_ms = self.daemon_grace_period.map(millis).or(spec.daemon_grace_ms);
+        set(&mut spec.task_history_limit, self.task_history_limit);
+        set(&mut spec.certificate_life_ms, self.cert_expiry.map(millis));
+        set(&mut spec.autolock, self.autolock);
         if let Some(is_on) = self.encrypt_data_path {
             spec.set_encryption(if is_on { pb::DataPathEncryption::On } else { pb::DataPathEncryption::Off });
         }

@@ -10,7 +10,6 @@ use crate::connect::Daemon;
 use crate::container::summary_row;
 use crate::docker::ApiRequest;
 use crate::error::usage;
-use crate::exit::Exit;
 use crate::format::table::{Column, Format, Listing};
 use crate::format::template::Row;
 use crate::format::units::{ago, decimal_size, ellipsis, short_id};
@@ -198,7 +197,7 @@ fn cache_row(record: &BuildCacheItem, now: Moment) -> Row {
 ///
 /// # Errors
 /// If the format is invalid or the daemon returns an error.
-pub(super) async fn run(daemon: &Daemon, flags: &DiskUsageFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run(daemon: &Daemon, flags: &DiskUsageFlags) -> anyhow::Result<()> {
     let client = daemon.docker();
     if flags.verbose && flags.format.is_some() {
         return Err(usage("failed to show the disk usage: --verbose and --format cannot be used together"));
@@ -220,8 +219,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &DiskUsageFlags) -> anyhow::Resu
         if let Some(registry) = registry {
             print(&format!("Registry space usage: {}\n", decimal_size(registry.size)))?;
         }
-        print_history(daemon, true).await?;
-        return Ok(Exit::Done);
+        return print_history(daemon, true).await;
     }
     let used_archives = archives.map_or(0, |it| it.total_size.saturating_sub(it.reclaimable));
     let rows = summary(&disk, used_archives).iter().chain(&registry).map(KindUsage::row).collect();
@@ -229,7 +227,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &DiskUsageFlags) -> anyhow::Resu
     if flags.format.is_none() {
         print_history(daemon, false).await?;
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// Prints the size of the node's history, if it has one.

@@ -9,7 +9,6 @@ use skep_wire::bodies::EventMessage;
 
 use crate::container::seconds;
 use crate::docker::{ApiRequest, DockerClient};
-use crate::exit::Exit;
 use crate::flags::since::since;
 use crate::format::filter::ListFilters;
 use crate::format::inspect::{InspectFormat, render};
@@ -53,7 +52,7 @@ const FILTERS: [&str; 14] = [
 ///
 /// # Errors
 /// If a flag is invalid, or if the connection breaks.
-pub(crate) async fn run(client: &DockerClient, flags: &EventFlags) -> anyhow::Result<Exit> {
+pub(crate) async fn run(client: &DockerClient, flags: &EventFlags) -> anyhow::Result<()> {
     let format = InspectFormat::parse(flags.format.as_deref())?;
     let filters = ListFilters::parse(&flags.filters, &FILTERS)?;
     let (now, zone) = (now(), zone());
@@ -71,7 +70,7 @@ pub(crate) async fn run(client: &DockerClient, flags: &EventFlags) -> anyhow::Re
         };
         print_exact(&text)?;
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// Returns the text of an event in the format of Docker.

@@ -8,7 +8,8 @@ pub(crate) use events::{EventFlags, run as events};
 
 use self::disk_usage::DiskUsageFlags;
 use super::connect::Daemon;
-use super::info::{self, InfoFlags};
+use super::info;
+use super::list::InspectFlags;
 use super::prune::{SystemPruneFlags, prune_system};
 use crate::exit::Exit;
 
@@ -20,7 +21,7 @@ pub(crate) enum SystemCommand {
     /// Get real time events from the server
     Events(EventFlags),
     /// Display system-wide information
-    Info(InfoFlags),
+    Info(InspectFlags),
     /// Remove unused data
     Prune(SystemPruneFlags),
 }
@@ -31,9 +32,10 @@ pub(crate) enum SystemCommand {
 /// Returns the error of the subcommand.
 pub(crate) async fn run(daemon: &Daemon, command: SystemCommand) -> anyhow::Result<Exit> {
     match command {
-        SystemCommand::Df(flags) => disk_usage::run(daemon, &flags).await,
-        SystemCommand::Events(flags) => events(daemon.docker(), &flags).await,
-        SystemCommand::Info(flags) => info::run(daemon, &flags).await,
-        SystemCommand::Prune(flags) => prune_system(daemon.docker(), &flags).await,
+        SystemCommand::Df(flags) => disk_usage::run(daemon, &flags).await?,
+        SystemCommand::Events(flags) => events(daemon.docker(), &flags).await?,
+        SystemCommand::Info(flags) => info::run(daemon, &flags).await?,
+        SystemCommand::Prune(flags) => prune_system(daemon.docker(), &flags).await?,
     }
+    Ok(Exit::Done)
 }

@@ -10,7 +10,6 @@ use super::VolumeRemoveFlags;
 use super::snapshot::age;
 use crate::connect::{Daemon, resolve_self};
 use crate::error::all;
-use crate::exit::Exit;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
 use crate::format::units::decimal_size;
@@ -44,7 +43,7 @@ pub(super) async fn has_volumes(host: &str) -> bool {
 ///
 /// # Errors
 /// If a filter is invalid, or if this node is not a manager.
-pub(super) async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<Exit> {
+pub(super) async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<()> {
     let mut filters = flags.filters(&["name", "node", "state"])?;
     filters.expect_words("state", &["current", "moving", "old", "replaced", "shared"])?;
     let request = pb::ListClusterVolumesRequest { with_usage: !flags.is_quiet() };
@@ -66,15 +65,14 @@ pub(super) async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<E
     let backups: BTreeMap<_, _> = backups.into_iter().map(|it| ((&it.volume, &it.node), it)).collect();
     let columns = if backups.is_empty() { &COLUMNS[..5] } else { &COLUMNS };
     let rows = wanted.map(|it| row(it, backups.get(&(&it.name, &it.node)).copied())).collect();
-    flags.show(&Listing { columns, rows, id_field: "Name" })?;
-    Ok(Exit::Done)
+    flags.show(&Listing { columns, rows, id_field: "Name" })
 }
 
 /// Removes volumes on a node, and prints their names.
 ///
 /// # Errors
 /// If a volume stays. The others are still removed.
-pub(super) async fn remove(daemon: &Daemon, flags: &VolumeRemoveFlags) -> anyhow::Result<Exit> {
+pub(super) async fn remove(daemon: &Daemon, flags: &VolumeRemoveFlags) -> anyhow::Result<()> {
     let (node, mut errors) = (resolve_self(daemon, flags.node.as_deref().unwrap_or_default()).await?, Vec::new());
     for name in &flags.volumes {
         let (volume, node, force) = (name.clone(), node.clone(), flags.force);
@@ -84,18 +82,18 @@ pub(super) async fn remove(daemon: &Daemon, flags: &VolumeRemoveFlags) -> anyhow
             Err(error) => errors.push(error),
         }
     }
-    all(errors).map(|()| Exit::Done)
+    all(errors)
 }
 
 /// Restores the old copy of a volume on a node, and prints its name.
 ///
 /// # Errors
 /// If the node has no such copy, or does not answer.
-pub(super) async fn restore(daemon: &Daemon, node: Option<&str>, volume: String) -> anyhow::Result<Exit> {
+pub(super) async fn restore(daemon: &Daemon, node: Option<&str>, volume: String) -> anyhow::Result<()> {
     let node = resolve_self(daemon, node.unwrap_or_default()).await?;
     let request = pb::RestoreClusterVolumeRequest { volume: volume.clone(), node };
     daemon.volumes().restore_cluster_volume(request).await?;
-    print(&format!("{volume}\n")).map(|()| Exit::Done)
+    print(&format!("{volume}\n"))
 }
 
 fn last_snapshot(backup: &pb::VolumeBackup) -> String {

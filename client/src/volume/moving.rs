@@ -8,7 +8,6 @@ use tokio::time::{Instant, sleep_until};
 use super::verdict;
 use crate::connect::Daemon;
 use crate::error::{all, silent, timed_out};
-use crate::exit::Exit;
 use crate::format::progress::{Screen, bar};
 use crate::format::units::{decimal_size, go_duration};
 use crate::output::{draw_progress, print, print_to_stderr, progress_output};
@@ -37,11 +36,11 @@ pub(crate) struct VolumeMoveFlags {
 ///
 /// # Errors
 /// If the move is refused, fails, or does not end in time.
-pub(super) async fn run(daemon: &Daemon, flags: &VolumeMoveFlags) -> anyhow::Result<Exit> {
+pub(super) async fn run(daemon: &Daemon, flags: &VolumeMoveFlags) -> anyhow::Result<()> {
     let (volume, deadline) = (flags.volume.clone(), flags.wait.deadline());
     if flags.cancel {
         daemon.volumes().cancel_volume_moves(pb::CancelVolumeMovesRequest { volume }).await?;
-        return print(&format!("{}\n", flags.volume)).map(|()| Exit::Done);
+        return print(&format!("{}\n", flags.volume));
     }
     let (source, target) = (flags.from.clone().unwrap_or_default(), flags.to.clone().unwrap_or_default());
     let started =
@@ -54,7 +53,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &VolumeMoveFlags) -> anyhow::Res
 ///
 /// # Errors
 /// If a move is refused, fails, or does not end in time.
-pub(crate) async fn move_all_from(daemon: &Daemon, node: &str, flags: (&WaitFlags, Instant)) -> anyhow::Result<Exit> {
+pub(crate) async fn move_all_from(daemon: &Daemon, node: &str, flags: (&WaitFlags, Instant)) -> anyhow::Result<()> {
     let request = pb::MoveVolumesRequest { source: node.to_owned(), ..Default::default() };
     let pb::VolumeMoves { moves, staying } = daemon.volumes().move_volumes(request).await?.into_inner();
     if !staying.is_empty() {
@@ -71,24 +70,23 @@ async fn wait(
     mut moves: Vec<pb::VolumeMoveEntry>,
     (flags, deadline): (&WaitFlags, Instant),
     hint: &str,
-) -> anyhow::Result<Exit> {
+) -> anyhow::Result<()> {
     if flags.detach {
-        return Ok(Exit::Done);
+        return Ok(());
     }
     tokio::select! {
-        done = finish(daemon, &mut moves, flags.quiet) => done?,
+        done = finish(daemon, &mut moves, flags.quiet) => done,
         () = sleep_until(deadline) => {
             let waited = go_duration(flags.timeout.unwrap_or_default());
-            return Err(timed_out(format!(
+            Err(timed_out(format!(
                 "failed to finish the move within {waited}: it continues in the background, see `skep volume ls --cluster`{hint}"
-            )));
+            )))
         }
         _ = tokio::signal::ctrl_c() => {
             print(&format!("Operation continuing in background.\nUse `skep volume ls --cluster` to check progress{hint}.\n"))?;
-            return Err(silent());
+            Err(silent())
         }
     }
-    Ok(Exit::Done)
 }
 
 /// Waits for the end of the moves, and then until their services work.

@@ -14,7 +14,6 @@ use super::snapshot_list;
 use crate::backup::AtomicFile;
 use crate::connect::{Daemon, resolve_self};
 use crate::error::{silent, usage};
-use crate::exit::Exit;
 use crate::flags::since;
 use crate::format::progress::{ProgressOutput, Screen};
 use crate::format::units::{ago, decimal_size};
@@ -146,7 +145,7 @@ pub(crate) fn age(saved_at: u64) -> String {
 }
 
 /// Runs a `volume snapshot` command.
-pub(super) async fn run(daemon: &Daemon, command: SnapshotCommand) -> anyhow::Result<Exit> {
+pub(super) async fn run(daemon: &Daemon, command: SnapshotCommand) -> anyhow::Result<()> {
     let mut client = daemon.backups();
     match command {
         SnapshotCommand::Check(SnapshotJobFlags { volume, place, wait: flags }) => {
@@ -195,7 +194,7 @@ pub(super) async fn run(daemon: &Daemon, command: SnapshotCommand) -> anyhow::Re
             wait(daemon, client.restore_snapshot(request), &flags).await?;
         }
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 /// Adds the value of `--before` to a selector.

@@ -14,7 +14,6 @@ use crate::docker::error::{DockerError, sentence, status};
 use crate::docker::progress::show_progress;
 use crate::docker::{ApiRequest, DockerClient};
 use crate::error::usage;
-use crate::exit::Exit;
 use crate::login::credentials_for;
 use crate::output::{Sink, client_variable, print, print_to_stderr};
 
@@ -22,11 +21,10 @@ use crate::output::{Sink, client_variable, print, print_to_stderr};
 ///
 /// # Errors
 /// If the container cannot be created.
-pub(in crate::container) async fn run(client: &DockerClient, flags: &CreateFlags) -> anyhow::Result<Exit> {
+pub(in crate::container) async fn run(client: &DockerClient, flags: &CreateFlags) -> anyhow::Result<()> {
     let body = body(flags, false)?;
     let id = create(client, flags, &body).await?;
-    print(&format!("{id}\n"))?;
-    Ok(Exit::Done)
+    print(&format!("{id}\n"))
 }
 
 /// Builds the request that creates the container. If `is_detached` is set, the program in the

@@ -8,6 +8,7 @@ use crate::flags::disks::DiskFlags;
 use crate::flags::labels::labels;
 use crate::flags::limits::{device, signed, ulimit};
 use crate::flags::placement::capability;
+use crate::flags::values::read_all;
 use crate::format::units::parse_size;
 
 /// Flags for namespaces, capabilities, devices and kernel limits.
@@ -94,9 +95,9 @@ impl IsolationFlags {
             shm_size: self.shm_size.map_or(0, signed),
             oom_score_adj: self.oom_score_adj.unwrap_or_default(),
             cgroup_parent: self.cgroup_parent.clone().unwrap_or_default(),
-            devices: Some(self.device.iter().map(|text| device(text)).collect::<anyhow::Result<_>>()?),
+            devices: Some(read_all(&self.device, device)?),
             device_cgroup_rules: some(self.device_cgroup_rule.clone()),
-            ulimits: Some(self.ulimit.iter().map(|text| ulimit(text)).collect::<anyhow::Result<_>>()?),
+            ulimits: Some(read_all(&self.ulimit, ulimit)?),
             blkio_weight_device: weights(&self.disks.blkio_weight_device)?,
             blkio_device_read_bps: rates(&self.disks.device_read_bps),
             blkio_device_write_bps: rates(&self.disks.device_write_bps),

@@ -9,6 +9,7 @@ use super::isolation::some;
 use super::ports::PublishedPorts;
 use crate::error::usage;
 use crate::flags::labels::labels;
+use crate::flags::values::read_all;
 
 /// The network name that is sent if the user did not give `--network`. The daemon replaces it with
 /// the name of the default network.
@@ -81,8 +82,8 @@ impl NetworkFlags {
         host.dns.clone_from(&self.dns);
         host.dns_options.clone_from(&self.dns_option);
         host.dns_search.clone_from(&self.dns_search);
-        host.extra_hosts = some(self.add_host.iter().map(|text| extra_host(text)).collect::<anyhow::Result<_>>()?);
-        let mut networks = self.network.iter().map(|text| network(text)).collect::<anyhow::Result<Vec<_>>>()?;
+        host.extra_hosts = some(read_all(&self.add_host, extra_host)?);
+        let mut networks = read_all(&self.network, network)?;
         if networks.is_empty() {
             networks.push((DEFAULT_NETWORK.to_owned(), EndpointConfig::default()));
         }

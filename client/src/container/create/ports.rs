@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::ops::RangeInclusive;
 
 use skep_wire::bodies::{Empty, PortBinding, TextSet};
 
 use crate::error::usage;
+use crate::flags::ports::range;
 
 /// The exposed ports of a container, and the host ports on which they are published.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -109,16 +109,6 @@ fn split_address(text: &str) -> Result<(String, &str), String> {
     let ip = ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(ip);
     let is_valid = ip.is_empty() || ip.parse::<IpAddr>().is_ok();
     if is_valid { Ok((ip.to_owned(), published)) } else { Err(format!("{ip:?} is not an IP address")) }
-}
-
-fn range(text: &str) -> Result<RangeInclusive<u16>, String> {
-    let number = |text: &str| {
-        let read = text.parse::<u16>().ok().filter(|port| *port != 0);
-        read.ok_or_else(|| format!("{text:?} is not a port number from 1 to 65535"))
-    };
-    let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (number(first)?, number(last)?);
-    if first <= last { Ok(first..=last) } else { Err(format!("the range {text} ends before it begins")) }
 }
 
 #[cfg(test)]

@@ -78,7 +78,7 @@ pub(in super::super) async fn start(daemon: &Daemon, flags: &JobRunFlags) -> any
 ///
 /// # Errors
 /// If the service does not exist or is not a job.
-pub(in super::super) async fn list(daemon: &Daemon, flags: &JobRunsFlags) -> anyhow::Result<Exit> {
+pub(in super::super) async fn list(daemon: &Daemon, flags: &JobRunsFlags) -> anyhow::Result<()> {
     let mut filters = flags.list.filters(&["state"])?;
     filters.expect_words("state", &["running", "complete", "failed", "replaced"])?;
     let request = pb::ListServicesRequest { refs: vec![flags.service.clone()], ..Default::default() };
@@ -93,7 +93,7 @@ pub(in super::super) async fn list(daemon: &Daemon, flags: &JobRunsFlags) -> any
     if flags.list.is_table() {
         print(&footer(&status, &zone))?;
     }
-    Ok(Exit::Done)
+    Ok(())
 }
 
 fn row(run: &JobRun, zone: &Zone, now: Moment) -> Row {

@@ -159,7 +159,7 @@ async fn update(daemon: &Daemon, flags: &FollowFlags) -> anyhow::Result<pb::Aske
     Ok(asked.into_inner())
 }
 
-pub(in super::super) async fn unfollow(daemon: &Daemon, flags: &UnfollowFlags) -> anyhow::Result<Exit> {
+pub(in super::super) async fn unfollow(daemon: &Daemon, flags: &UnfollowFlags) -> anyhow::Result<()> {
     let request = pb::FollowerRef { name: flags.stack.clone(), redeploys: false };
     let mut client = FollowersClient::new(daemon.channel()).max_decoding_message_size(usize::MAX);
     let follower = client.unfollow_stack(request).await?.into_inner();
@@ -173,5 +173,5 @@ pub(in super::super) async fn unfollow(daemon: &Daemon, flags: &UnfollowFlags) -
              branches get new previews only after `skep stack rm --volumes {names}`"
         ))?;
     }
-    Ok(Exit::Done)
+    Ok(())
 }
