@@ -63,9 +63,6 @@ pub enum ArchiveRefusal {
     /// The unpacked content of the archive is too large.
     #[error("it unpacks to more than {0} bytes")]
     TooManyBytes(u64),
-    /// The unpacked content is many times larger than the archive.
-    #[error("it unpacks to more than {0} times its size, which is typical for a compression bomb")]
-    CompressionBomb(u64),
     /// The archive has too many members.
     #[error("it has more than {0} members or directories")]
     TooManyMembers(u64),
@@ -91,11 +88,6 @@ pub struct ArchiveLimits {
     /// Maximum size of the metadata in memory, in bytes. For a layer, this counts directory paths
     /// and attributes. For a saved image, it counts the paths and links in the archive.
     pub metadata_bytes: u64,
-    /// Maximum ratio of unpacked to compressed bytes. This limit applies only to archives with more
-    /// than `bomb_free_bytes` unpacked bytes.
-    pub ratio: u64,
-    /// The compression ratio is not checked until this many bytes are unpacked.
-    pub bomb_free_bytes: u64,
     /// Maximum size of one JSON document in bytes.
     pub json_bytes: u64,
     /// Maximum size of all JSON documents of one archive together, in bytes. The limit is needed
@@ -118,8 +110,6 @@ impl ArchiveLimits {
         image_bytes: 40 << 30,
         members: 1_000_000,
         metadata_bytes: 64 << 20,
-        ratio: u64::MAX,
-        bomb_free_bytes: 1 << 30,
         json_bytes: 4 << 20,
         json_total_bytes: 64 << 20,
         layers: 127,
@@ -162,50 +152,32 @@ impl BudgetUsage {
 #[derive(Debug)]
 pub struct Budget<'a> {
     pub(crate) limits: &'a ArchiveLimits,
-    image_bytes_left: u64,
-    members_left: u64,
-    metadata_bytes_left: u64,
+    /// How much of the budget has been used.
+    pub(crate) spent: BudgetUsage,
 }
 
 impl<'a> Budget<'a> {
     /// Creates the budget of an archive that has not been read yet.
     pub fn new(limits: &'a ArchiveLimits) -> Self {
-        Self::after(limits, BudgetUsage::default())
-    }
-
-    /// Creates a budget from `limits`, minus the amounts that were already used (`spent`).
-    pub(crate) fn after(limits: &'a ArchiveLimits, spent: BudgetUsage) -> Self {
-        Self {
-            limits,
-            image_bytes_left: limits.image_bytes.saturating_sub(spent.image_bytes),
-            members_left: limits.members.saturating_sub(spent.members),
-            metadata_bytes_left: limits.metadata_bytes.saturating_sub(spent.metadata_bytes),
-        }
-    }
-
-    /// Returns how much of the budget has been used.
-    pub(crate) fn spent(&self) -> BudgetUsage {
-        BudgetUsage {
-            image_bytes: self.limits.image_bytes - self.image_bytes_left,
-            members: self.limits.members - self.members_left,
-            metadata_bytes: self.limits.metadata_bytes - self.metadata_bytes_left,
-        }
+        Self { limits, spent: BudgetUsage::default() }
     }
 
     /// Returns the maximum number of unpacked bytes of the next layer.
     pub(crate) fn layer_bytes(&self) -> u64 {
-        self.limits.layer_bytes.min(self.image_bytes_left)
+        self.limits.layer_bytes.min(self.limits.image_bytes.saturating_sub(self.spent.image_bytes))
     }
 
     /// Subtracts the size of an unpacked layer from the remaining bytes.
     pub(crate) fn spend_bytes(&mut self, bytes: u64) {
-        self.image_bytes_left = self.image_bytes_left.saturating_sub(bytes);
+        self.spent.image_bytes = self.spent.image_bytes.saturating_add(bytes).min(self.limits.image_bytes);
     }
 
     /// Subtracts one from the remaining number of members.
     pub(crate) fn spend_member(&mut self) -> Result<(), ArchiveRefusal> {
-        let left = self.members_left.checked_sub(1);
-        self.members_left = left.ok_or(ArchiveRefusal::TooManyMembers(self.limits.members))?;
+        if self.spent.members >= self.limits.members {
+            return Err(ArchiveRefusal::TooManyMembers(self.limits.members));
+        }
+        self.spent.members += 1;
         Ok(())
     }
 
@@ -214,8 +186,10 @@ impl<'a> Budget<'a> {
     /// # Errors
     /// If the archive exceeds a limit.
     pub fn spend_metadata(&mut self, metadata_bytes: usize) -> Result<(), ArchiveRefusal> {
-        let left = self.metadata_bytes_left.checked_sub(metadata_bytes as u64);
-        self.metadata_bytes_left = left.ok_or(ArchiveRefusal::TooMuchMetadata(self.limits.metadata_bytes))?;
+        if metadata_bytes as u64 > self.limits.metadata_bytes.saturating_sub(self.spent.metadata_bytes) {
+            return Err(ArchiveRefusal::TooMuchMetadata(self.limits.metadata_bytes));
+        }
+        self.spent.metadata_bytes += metadata_bytes as u64;
         Ok(())
     }
 }

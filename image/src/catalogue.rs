@@ -209,11 +209,6 @@ impl Catalogue {
         }
     }
 
-    /// Adds an image that a user has removed but that containers still need.
-    pub(crate) fn insert_removed(&mut self, id: Digest, oci_config: Arc<OciConfig>, record: ImageRecord) {
-        self.removed.insert(id, CatalogueEntry { record, oci_config, lost_name: None });
-    }
-
     /// Removes an image and its names, so that users can no longer find it. If `is_needed` is true,
     /// existing containers can still use the image. The image's layers and blobs are removed later,
     /// by [`Self::remove_unused_content`].
@@ -240,7 +235,7 @@ impl Catalogue {
     /// unpacked layer exists, because the original archive may have no other copy.
     pub(crate) fn remove_unused_content(&mut self, kept: &BTreeMap<Digest, usize>) {
         let entries = || self.images.values().chain(self.removed.values());
-        let mut used = used_layers(entries().map(|entry| &*entry.oci_config));
+        let mut used: BTreeSet<&Digest> = entries().flat_map(|entry| &entry.oci_config.rootfs.diff_ids).collect();
         used.extend(&self.cached_layers);
         self.layers.retain(|layer, _| used.contains(layer) || kept.contains_key(layer));
         let used: BTreeSet<&Digest> = entries().flat_map(|entry| &entry.record.blobs).collect();
@@ -405,11 +400,6 @@ pub(crate) fn distinct_layers<'a>(diff_ids: impl IntoIterator<Item = &'a Digest>
     layers.retain(|layer| seen.insert(*layer));
     layers.reverse();
     layers
-}
-
-/// Returns all layers that are used by the given images.
-pub(crate) fn used_layers<'a>(documents: impl Iterator<Item = &'a OciConfig>) -> BTreeSet<&'a Digest> {
-    documents.flat_map(|oci_config| &oci_config.rootfs.diff_ids).collect()
 }
 
 #[cfg(test)]

@@ -6,6 +6,8 @@ use ring::digest::{Context, SHA256, SHA512};
 use serde::{Deserialize, Serialize};
 use skep_image_reference::{ImageReference, is_digest};
 
+use crate::error::ImageError;
+
 /// Number of hex digits of a SHA-256 digest.
 const SHA256_DIGITS: usize = 64;
 /// Number of hex digits of a SHA-512 digest.
@@ -68,6 +70,14 @@ impl Digest {
         let mut hasher = Hasher::like(self);
         hasher.update(bytes);
         hasher.finish()
+    }
+
+    /// Checks that `found`, the digest of the content that `what` describes, is this digest.
+    pub(crate) fn verify(&self, found: &Self, what: impl fmt::Display) -> Result<(), ImageError> {
+        if self == found {
+            return Ok(());
+        }
+        Err(ImageError::WrongDigest { what: what.to_string(), expected: self.to_string(), found: found.to_string() })
     }
 
     /// Returns whether this is a SHA-256 digest.

@@ -2,7 +2,7 @@
 //! the extended headers before it.
 
 use rustix::fs::FileType;
-use tar::Header;
+use tar::{EntryType, Header};
 
 use super::archive::{ArchiveRefusal, MemberPath, check_symlink, keeps_xattr};
 use super::layer::sparse::SparseMap;
@@ -103,21 +103,23 @@ impl DeviceHeader {
     }
 }
 
-/// The type of a header block.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum HeaderBlock {
-    /// A block of zeros, which marks the end of the archive.
-    End,
-    /// The header of a member, or an extended header for the next member. `size` is the size of the
-    /// content that follows.
-    Entry { kind: u8, size: u64 },
+/// Returns a header without a name and a checksum, for a member that belongs to root.
+pub(crate) fn new_header(kind: EntryType, mode: u32, size: u64, mtime: u64) -> Header {
+    let mut header = Header::new_ustar();
+    header.set_entry_type(kind);
+    header.set_mode(mode);
+    header.set_uid(0);
+    header.set_gid(0);
+    header.set_size(size);
+    header.set_mtime(mtime);
+    header
 }
 
 /// Checks a header block, and returns its type and its content size. Extended headers can override
-/// this size.
-pub(crate) fn classify(block: &[u8; 512]) -> Result<HeaderBlock, ArchiveRefusal> {
+/// this size. Returns `None` for a block of zeros, which marks the end of the archive.
+pub(crate) fn classify(block: &[u8; 512]) -> Result<Option<(u8, u64)>, ArchiveRefusal> {
     if block.iter().all(|byte| *byte == 0) {
-        return Ok(HeaderBlock::End);
+        return Ok(None);
     }
     let header = Header::from_byte_slice(block);
     if !header.cksum().is_ok_and(|stated| checksums(block).contains(&i64::from(stated))) {
@@ -126,7 +128,7 @@ pub(crate) fn classify(block: &[u8; 512]) -> Result<HeaderBlock, ArchiveRefusal>
     let kind = block[156];
     // Links and directories have no content, even if the header has a size.
     let size = if matches!(kind, b'1'..=b'6') { 0 } else { or_blank(&header.as_old().size, header.entry_size())? };
-    Ok(HeaderBlock::Entry { kind, size })
+    Ok(Some((kind, size)))
 }
 
 /// Returns the checksum of a header block: the sum of all bytes. The bytes of the checksum field
@@ -152,19 +154,20 @@ pub(crate) struct Extensions {
 }
 
 impl Extensions {
-    /// Sets the path from a GNU header for long paths.
-    pub(crate) fn set_path(&mut self, content: &[u8]) {
-        self.path = Some(until_nul(content).to_vec());
-    }
-
-    /// Sets the link target from a GNU header for long link targets.
-    pub(crate) fn set_link(&mut self, content: &[u8]) {
-        self.link = Some(until_nul(content).to_vec());
+    /// Adds an extended header: a GNU header for a long path (`L`) or a long link target (`K`), or
+    /// a pax header.
+    pub(crate) fn add(&mut self, kind: u8, content: &[u8]) -> Result<(), ArchiveRefusal> {
+        match kind {
+            b'L' => self.path = Some(until_nul(content).to_vec()),
+            b'K' => self.link = Some(until_nul(content).to_vec()),
+            _ => self.add_pax(content)?,
+        }
+        Ok(())
     }
 
     /// Adds the records of a pax header. A record has the form `LENGTH KEY=VALUE\n`. LENGTH is the
     /// length of the whole record, including the number itself. A value can contain any bytes.
-    pub(crate) fn add_pax(&mut self, mut content: &[u8]) -> Result<(), ArchiveRefusal> {
+    fn add_pax(&mut self, mut content: &[u8]) -> Result<(), ArchiveRefusal> {
         while !content.is_empty() && content[0] != 0 {
             let (record, rest) = split_record(content).ok_or(ArchiveRefusal::BadExtension)?;
             let equals = record.iter().position(|byte| *byte == b'=').ok_or(ArchiveRefusal::BadExtension)?;
@@ -201,12 +204,6 @@ impl Extensions {
         Ok(())
     }
 
-    /// Returns the member's content size from its extended header. If no extended header sets a
-    /// size, returns `header`, the size from the normal header.
-    pub(crate) fn size_or(&self, header: u64) -> u64 {
-        self.size.unwrap_or(header)
-    }
-
     /// Returns the member's path, which is not validated yet.
     pub(crate) fn name(&self, block: &[u8; 512]) -> Vec<u8> {
         let path = self.sparse.as_ref().and_then(|map| map.path.as_ref()).or(self.path.as_ref());
@@ -219,7 +216,7 @@ impl Extensions {
         let name = self.name(block);
         let path = MemberPath::parse(&name)?;
         let kind = kind(header, self.link.as_deref(), name.ends_with(b"/"))?;
-        let size = if kind == MemberKind::File { size } else { 0 };
+        let size = if kind == MemberKind::File { self.size.unwrap_or(size) } else { 0 };
         Ok(TarMember { path, kind, size, attributes: self.attributes(header)? })
     }
 
@@ -345,10 +342,10 @@ mod tests {
     #[test]
     fn checksum_detects_a_damaged_header() {
         let mut bytes = block(b'0', "a");
-        assert_eq!(classify(&bytes), Ok(HeaderBlock::Entry { kind: b'0', size: 0 }));
+        assert_eq!(classify(&bytes), Ok(Some((b'0', 0))));
         bytes[0] ^= 1;
         assert_eq!(classify(&bytes), Err(ArchiveRefusal::BadHeader));
-        assert_eq!(classify(&[0; 512]), Ok(HeaderBlock::End));
+        assert_eq!(classify(&[0; 512]), Ok(None));
     }
 
     #[test]
@@ -358,7 +355,7 @@ mod tests {
         bytes[148..156].fill(b' ');
         let sum: i32 = bytes.iter().map(|byte| i32::from(byte.cast_signed())).sum();
         bytes[148..155].copy_from_slice(format!("{sum:06o}\0").as_bytes());
-        assert_eq!(classify(&bytes), Ok(HeaderBlock::Entry { kind: b'0', size: 0 }));
+        assert_eq!(classify(&bytes), Ok(Some((b'0', 0))));
     }
 
     #[test]
@@ -384,7 +381,6 @@ mod tests {
     fn pax_values_override_the_tar_header() {
         let mut extensions = Extensions::default();
         extensions.add_pax(b"12 path=b/c\n9 uid=70\n13 mtime=1.5\n26 SCHILY.xattr.user.a=\n\0\n").unwrap();
-        assert_eq!(extensions.size_or(3), 3);
         let member = extensions.member(&block(b'0', "a"), 3).unwrap();
         assert_eq!((member.path.as_bytes(), member.size), (&b"b/c"[..], 3));
         assert_eq!((member.attributes.uid, member.attributes.gid, member.attributes.mode), (70, 8, 0o4755));
@@ -436,7 +432,7 @@ mod tests {
     #[test]
     fn hard_link_cannot_point_outside_the_archive() {
         let mut extensions = Extensions::default();
-        extensions.set_link(b"../x\0");
+        extensions.add(b'K', b"../x\0").unwrap();
         assert_eq!(extensions.member(&block(b'1', "a"), 0).unwrap_err(), ArchiveRefusal::LinkOutOfRoot);
     }
 

@@ -17,6 +17,7 @@ use crate::config::{ImageConfig, rfc3339};
 use crate::digest::Digest;
 use crate::document::{HistoryEntry, ImageDocument};
 use crate::error::ImageError;
+use crate::header::new_header;
 use crate::layer::skeleton::SkeletonWriter;
 use crate::layer::stream::CountingReader;
 use crate::layer::unpack::{BUFFER_BYTES, unpack};
@@ -74,7 +75,7 @@ pub(crate) fn build(executable: &Path, temp: &TempPath) -> Result<BuiltinContent
     let unpacked = unpack(&other_files[..], directory, &mut Budget::new(&limits), None)?;
     let copied = copy_executable(&mut source, &directory.join(PROGRAM), mtime);
     let file_bytes =
-        copied.map_err(|error| ImageError::disk("copy skep/hello to", directory, error))? + unpacked.file_bytes;
+        copied.map_err(|error| ImageError::disk("copy skep/hello to", directory, error))? + unpacked.size.file_bytes;
     let frame = ArchiveFrame::new(&other_files, &stamp, mtime).map_err(failed)?;
     let diff_id = frame.digest(executable, stamp.size_bytes).map_err(failed)?;
     let mut skeleton = SkeletonWriter::create(&temp.skeleton_dir())?;
@@ -127,14 +128,8 @@ fn other_files(libraries: &BTreeMap<PathBuf, PathBuf>, mtime: u64) -> io::Result
 }
 
 fn header(path: &str, kind: EntryType, mode: u32, size: u64, mtime: u64) -> io::Result<Header> {
-    let mut header = Header::new_ustar();
+    let mut header = new_header(kind, mode, size, mtime);
     header.set_path(path)?;
-    header.set_entry_type(kind);
-    header.set_mode(mode);
-    header.set_uid(0);
-    header.set_gid(0);
-    header.set_size(size);
-    header.set_mtime(mtime);
     header.set_cksum();
     Ok(header)
 }

@@ -61,24 +61,28 @@ impl OciManifest {
     }
 }
 
+/// A manifest that Skep writes. The type `E` describes a blob.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct NewManifest<E> {
+    pub(crate) schema_version: u32,
+    pub(crate) media_type: &'static str,
+    pub(crate) config: E,
+    pub(crate) layers: Vec<E>,
+}
+
+/// The description of a blob, with the fields in Docker's order.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct BlobEntry<'a> {
+    pub(crate) media_type: &'static str,
+    pub(crate) size: u64,
+    pub(crate) digest: &'a Digest,
+}
+
 /// Creates a manifest. `layers` contains the digest, the size and the compression of each layer, lowest
 /// first. Prefers Docker's format, which all registries accept, but which knows only gzip.
 pub(crate) fn new_manifest(config: &Document, layers: &[(&Digest, u64, Compression)]) -> Document {
-    #[derive(Serialize)]
-    #[serde(rename_all = "camelCase")]
-    struct IndexEntry<'a> {
-        media_type: &'static str,
-        size: u64,
-        digest: &'a Digest,
-    }
-    #[derive(Serialize)]
-    #[serde(rename_all = "camelCase")]
-    struct Manifest<'a> {
-        schema_version: u32,
-        media_type: &'static str,
-        config: IndexEntry<'a>,
-        layers: Vec<IndexEntry<'a>>,
-    }
     let is_docker = layers.iter().all(|(.., compression)| *compression == Compression::Gzip);
     let layer_type = |compression| match compression {
         _ if is_docker => DOCKER_LAYER,
@@ -87,11 +91,11 @@ pub(crate) fn new_manifest(config: &Document, layers: &[(&Digest, u64, Compressi
         _ => "application/vnd.oci.image.layer.v1.tar",
     };
     let config_type = if is_docker { DOCKER_CONFIG } else { CONFIG_TYPES[0] };
-    let layers = layers.iter().map(|&(digest, size, kind)| IndexEntry { media_type: layer_type(kind), size, digest });
-    let manifest = Manifest {
+    let layers = layers.iter().map(|&(digest, size, kind)| BlobEntry { media_type: layer_type(kind), size, digest });
+    let manifest = NewManifest {
         schema_version: 2,
         media_type: if is_docker { DOCKER_MANIFEST } else { MANIFEST_TYPES[0] },
-        config: IndexEntry { media_type: config_type, size: config.bytes.len() as u64, digest: &config.digest },
+        config: BlobEntry { media_type: config_type, size: config.bytes.len() as u64, digest: &config.digest },
         layers: layers.collect(),
     };
     let bytes = serde_json::to_vec(&manifest).expect("text and numbers can be written as JSON");
@@ -144,13 +148,10 @@ impl Document {
     /// If the bytes do not match the digest.
     pub fn verified(expected: Option<&Digest>, bytes: Vec<u8>) -> Result<Self, ImageError> {
         let digest = expected.map_or_else(|| Digest::of(&bytes), |expected| expected.same_kind_of(&bytes));
-        match expected.filter(|expected| **expected != digest) {
-            None => Ok(Self { digest, bytes }),
-            Some(expected) => {
-                let (expected, found) = (expected.to_string(), digest.to_string());
-                Err(ImageError::WrongDigest { what: format!("document {expected}"), expected, found })
-            }
+        if let Some(expected) = expected {
+            expected.verify(&digest, format_args!("document {expected}"))?;
         }
+        Ok(Self { digest, bytes })
     }
 
     /// Returns the digest of the document.

@@ -233,7 +233,7 @@ impl Catalogue {
     }
 }
 
-fn in_use(image: String, id: &Digest, (user, is_running): (&str, bool)) -> ImageError {
+pub(crate) fn in_use(image: String, id: &Digest, (user, is_running): (&str, bool)) -> ImageError {
     ImageError::InUse { image, id: id.short().to_owned(), user: user.to_owned(), is_running }
 }
 

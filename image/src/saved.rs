@@ -10,7 +10,7 @@ use super::catalogue::Catalogue;
 use super::digest::Digest;
 use super::error::{ImageError, parse_reference};
 use super::manifest::{NAME_ANNOTATION, REF_NAME_ANNOTATION};
-use super::oci::{CONFIG_TYPES, Document, INDEX_TYPES, MANIFEST_TYPES};
+use super::oci::{BlobEntry, CONFIG_TYPES, Document, INDEX_TYPES, MANIFEST_TYPES, NewManifest};
 
 /// Media type of an uncompressed layer.
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
@@ -30,15 +30,6 @@ pub(crate) struct SavedLayout {
 }
 
 // These types list their fields in the same order as dockerd's JSON output.
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct SavedManifest<'a> {
-    schema_version: u32,
-    media_type: &'static str,
-    config: SavedEntry<'a>,
-    layers: Vec<SavedEntry<'a>>,
-}
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -65,15 +56,7 @@ struct Item<'a> {
     config: String,
     repo_tags: Option<&'a BTreeSet<String>>,
     layers: Vec<String>,
-    layer_sources: BTreeMap<&'a Digest, LayerSource<'a>>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct LayerSource<'a> {
-    media_type: &'static str,
-    size: u64,
-    digest: &'a Digest,
+    layer_sources: BTreeMap<&'a Digest, BlobEntry<'a>>,
 }
 
 impl SavedLayout {
@@ -96,14 +79,14 @@ impl SavedLayout {
             let diff_ids: Vec<&Digest> = catalogue.diff_ids(id).collect();
             let size = |layer: &Digest| layers.get(layer).copied().unwrap_or_default();
             let layer = |digest| entry(LAYER_TYPE, digest, size(digest));
-            let manifest = to_json(&SavedManifest {
+            let manifest = to_json(&NewManifest {
                 schema_version: 2,
                 media_type: MANIFEST_TYPES[0],
                 config: entry(CONFIG_TYPES[0], id, config.len() as u64),
                 layers: diff_ids.iter().copied().map(layer).collect(),
             });
             manifests.push((Digest::of(&manifest), manifest.len() as u64, names));
-            let source = |digest| (digest, LayerSource { media_type: LAYER_TYPE, size: size(digest), digest });
+            let source = |digest| (digest, BlobEntry { media_type: LAYER_TYPE, size: size(digest), digest });
             items.push(Item {
                 config: blob_path(id),
                 repo_tags: Some(names).filter(|names| !names.is_empty()),

@@ -36,7 +36,7 @@ pub(crate) fn sniff<'a>(input: impl Read + 'a) -> io::Result<(bool, impl Read + 
         header.set_cksum();
         stated == header.cksum().ok()
     };
-    Ok((is_archive, LimitedReader::new(plain, ArchiveLimits::DEFAULT.image_bytes, None, ArchiveLimits::DEFAULT)))
+    Ok((is_archive, LimitedReader::new(plain, ArchiveLimits::DEFAULT.image_bytes)))
 }
 
 /// Returns the members of an archive in their order, and writes their content to the file `pack`.
@@ -60,8 +60,7 @@ pub(crate) fn read_archive(input: impl Read, pack: &Path, cancel: &CancellationT
             MemberKind::File => {
                 last.offset += last.size_bytes;
                 // The holes of a sparse file are not part of the stream, so they need their own limit.
-                let mut content =
-                    LimitedReader::new(reader.content(), limits.image_bytes - last.offset, None, limits.clone());
+                let mut content = LimitedReader::new(reader.content(), limits.image_bytes - last.offset);
                 last.size_bytes = io::copy(&mut content, &mut output).map_err(ImageError::input)?;
                 with_kind(FileKind::Regular(last.clone()))
             }

@@ -1,15 +1,13 @@
 //! The files of blobs and uploads. All calls block.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use parking_lot::RwLock;
 use skep_common::disk::sync_parent;
 
-use super::{KeptBlobs, SweptBlobs};
 use crate::digest::Hasher;
 use crate::layer::unpack::BUFFER_BYTES;
 use crate::store::directory::StagedPaths;
@@ -122,15 +120,6 @@ impl BlobStore {
     pub fn is_empty(&self) -> bool {
         fs::read_dir(self.0.dir().cluster()).is_ok_and(|mut files| files.next().is_none())
     }
-
-    /// Removes all files that were not used within `grace`, except the blobs in `kept`.
-    ///
-    /// # Errors
-    /// If a file operation fails.
-    pub fn sweep(&self, kept: &BTreeSet<Digest>, grace: Duration) -> io::Result<()> {
-        let kept = KeptBlobs { digests: kept.clone(), asked_at: SystemTime::now() };
-        self.free(&kept, &SweptBlobs::OlderThan(grace)).map(drop)
-    }
 }
 
 impl BlobUpload {
@@ -168,6 +157,5 @@ pub(super) fn copy_verified(
         let count = bytes.len();
         content.consume(count);
     }
-    let (expected, found) = (digest.to_string(), hasher.finish().to_string());
-    if expected == found { Ok(()) } else { Err(ImageError::WrongDigest { what: "the blob".into(), expected, found }) }
+    digest.verify(&hasher.finish(), "the blob")
 }

@@ -19,6 +19,7 @@ use tar::{Builder, EntryType, Header};
 use super::writer::{OPAQUE, OPEN_DIRECTORY};
 use crate::archive::{ArchiveLimits, ArchiveRefusal, DEPTH_MAX, keeps_xattr};
 use crate::error::ImageError;
+use crate::header::new_header;
 
 /// Extended attributes that overlayfs uses to refer to files in lower layers. A file or directory
 /// with such an attribute is incomplete without the lower layers. *Source:* the kernel's
@@ -205,25 +206,14 @@ impl<W: Write> Packer<W> {
 }
 
 fn header(stat: &Stat, kind: EntryType) -> Header {
-    let mut header = Header::new_ustar();
-    header.set_entry_type(kind);
-    header.set_mode(stat.st_mode & 0o7777);
+    let mut header = new_header(kind, stat.st_mode & 0o7777, 0, u64::try_from(stat.st_mtime).unwrap_or_default());
     header.set_uid(stat.st_uid.into());
     header.set_gid(stat.st_gid.into());
-    header.set_mtime(u64::try_from(stat.st_mtime).unwrap_or_default());
-    header.set_size(0);
     header
 }
 
 fn whiteout_header() -> Header {
-    let mut header = Header::new_ustar();
-    header.set_entry_type(EntryType::Regular);
-    header.set_mode(0o600);
-    header.set_uid(0);
-    header.set_gid(0);
-    header.set_mtime(0);
-    header.set_size(0);
-    header
+    new_header(EntryType::Regular, 0o600, 0, 0)
 }
 
 /// Opens a regular file. Returns `None` if the file was replaced by a file of another type. Opening

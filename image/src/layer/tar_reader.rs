@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use super::sparse::{Extent, SparseMap};
 use crate::archive::{ArchiveRefusal, Budget};
 use crate::error::ImageError;
-use crate::header::{Extensions, HeaderBlock, MemberKind, TarMember, classify};
+use crate::header::{Extensions, MemberKind, TarMember, classify};
 
 const BLOCK_BYTES: u64 = 512;
 /// Maximum length of an extended header in bytes. This is enough for real archives, because the
@@ -54,16 +54,15 @@ impl<R: BufRead> TarReader<R> {
             budget.spend_member().map_err(|refusal| ImageError::Archive { refusal })?;
             let refused = |extensions: &Extensions, refusal| ImageError::member(&extensions.name(&block), refusal);
             match kind {
-                b'x' | b'L' | b'K' if count == EXTENSIONS_MAX => {
+                b'x' | b'L' | b'K' if count == EXTENSIONS_MAX || size > EXTENSION_BYTES_MAX => {
                     return Err(refused(&extensions, ArchiveRefusal::BadExtension));
                 }
                 b'x' | b'L' | b'K' => {
                     count += 1;
-                    let content = self
-                        .read_extension(size)
-                        .map_err(|error| error.unwrap_or_else(|| refused(&extensions, ArchiveRefusal::BadExtension)))?;
-                    apply_extension(&mut extensions, kind, &content)
-                        .map_err(|refusal| refused(&extensions, refusal))?;
+                    self.begin_content(size)?;
+                    let mut content = Vec::new();
+                    self.content().read_to_end(&mut content).map_err(ImageError::input)?;
+                    extensions.add(kind, &content).map_err(|refusal| refused(&extensions, refusal))?;
                 }
                 // Skip global headers (from git) and volume labels, because they do not describe
                 // members.
@@ -106,7 +105,7 @@ impl<R: BufRead> TarReader<R> {
     ) -> Result<TarMember, ImageError> {
         let name = extensions.name(block);
         let refused = |refusal| ImageError::member(&name, refusal);
-        let mut member = extensions.member(block, extensions.size_or(size)).map_err(refused)?;
+        let mut member = extensions.member(block, size).map_err(refused)?;
         if kind == b'S' {
             extensions.sparse = Some(SparseMap::read_gnu(block, &mut self.input).map_err(ImageError::input)?);
         }
@@ -125,13 +124,9 @@ impl<R: BufRead> TarReader<R> {
         }
         let mut block = [0; 512];
         self.input.read_exact(&mut block).map_err(ImageError::input)?;
-        match classify(&block).map_err(|refusal| ImageError::Archive { refusal })? {
-            HeaderBlock::End => {
-                self.is_complete = true;
-                Ok(None)
-            }
-            HeaderBlock::Entry { kind, size } => Ok(Some((block, kind, size))),
-        }
+        let entry = classify(&block).map_err(|refusal| ImageError::Archive { refusal })?;
+        self.is_complete |= entry.is_none();
+        Ok(entry.map(|(kind, size)| (block, kind, size)))
     }
 
     fn begin_content(&mut self, size: u64) -> Result<(), ImageError> {
@@ -152,26 +147,6 @@ impl<R: BufRead> TarReader<R> {
         self.is_complete |= padding > 0 && skipped == content;
         if skipped >= content { Ok(()) } else { Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated }) }
     }
-
-    /// Reads the content of an extended header. Returns `Err(None)` if the header is too large.
-    fn read_extension(&mut self, size: u64) -> Result<Vec<u8>, Option<ImageError>> {
-        if size > EXTENSION_BYTES_MAX {
-            return Err(None);
-        }
-        self.begin_content(size)?;
-        let mut content = Vec::new();
-        self.content().read_to_end(&mut content).map_err(ImageError::input)?;
-        Ok(content)
-    }
-}
-
-fn apply_extension(extensions: &mut Extensions, kind: u8, content: &[u8]) -> Result<(), ArchiveRefusal> {
-    match kind {
-        b'L' => extensions.set_path(content),
-        b'K' => extensions.set_link(content),
-        _ => extensions.add_pax(content)?,
-    }
-    Ok(())
 }
 
 /// A reader for the content of one member. Returns an error if the stream ends before the content

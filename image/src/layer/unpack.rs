@@ -27,19 +27,10 @@ pub(crate) struct UnpackedLayer {
     pub(crate) blob_digest: Digest,
     /// Digest of the uncompressed tar archive.
     pub(crate) diff_id: Digest,
-    /// Size of all files in bytes.
-    pub(crate) file_bytes: u64,
-    /// Size of the uncompressed tar archive in bytes.
-    pub(crate) tar_bytes: u64,
+    /// Size of all files, and of the uncompressed tar archive.
+    pub(crate) size: LayerSize,
     /// Whether the tar archive has a proper end (see [`TarReader::is_complete`]).
     pub(crate) is_complete: bool,
-}
-
-impl UnpackedLayer {
-    /// Returns the size of the layer as it is stored in the catalogue.
-    pub(crate) fn size(&self) -> LayerSize {
-        LayerSize { file_bytes: self.file_bytes, tar_bytes: self.tar_bytes }
-    }
 }
 
 /// Unpacks a layer (a tar archive, possibly compressed) into an empty directory. If the path
@@ -57,34 +48,20 @@ pub(crate) fn unpack(
 ) -> Result<UnpackedLayer, ImageError> {
     let (start, input) = peek(input, Compression::MAGIC_BYTES).map_err(ImageError::input)?;
     let compression = Compression::detect(&start);
-    let packed = compression != Compression::None;
-    let mut blob = CountingReader::new(input, packed);
-    let counter = packed.then(|| blob.counter());
+    let mut blob = CountingReader::new(input, compression != Compression::None);
     let decoded = compression.decompress(BufReader::with_capacity(BUFFER_BYTES, &mut blob));
-    let guard = LimitedReader {
-        input: decoded,
-        bytes_max: budget.layer_bytes(),
-        compressed: counter,
-        limits: budget.limits.clone(),
-        count: 0,
-    };
-    let tar = CountingReader::new(guard, true);
-    let unpacked = tar.counter();
+    let mut tar = CountingReader::new(LimitedReader::new(decoded, budget.layer_bytes()), true);
     let skeleton = skeleton.map(SkeletonWriter::create).transpose()?;
-    let written = write_and_hash(tar, directory, budget, skeleton);
+    let input = RecordingReader { input: BufReader::with_capacity(BUFFER_BYTES, &mut tar), skeleton, is_paused: false };
+    let written = write_members(input, directory, budget);
     // Subtract the unpacked bytes from the budget even if the layer was refused. Otherwise, an
     // archive with thousands of refused layers could cause unlimited work.
-    budget.spend_bytes(unpacked.get());
-    let (file_bytes, is_complete, diff_id) = written?;
-    let tar_bytes = unpacked.get();
+    budget.spend_bytes(tar.count);
+    let (file_bytes, is_complete) = written?;
+    let (tar_bytes, diff_id) = tar.finish().map_err(ImageError::input)?;
+    let (diff_id, size) = (diff_id.expect("the tar is always hashed"), LayerSize { file_bytes, tar_bytes });
     let (_, blob) = blob.finish().map_err(ImageError::input)?;
-    Ok(UnpackedLayer {
-        blob_digest: blob.unwrap_or_else(|| diff_id.clone()),
-        diff_id,
-        file_bytes,
-        tar_bytes,
-        is_complete,
-    })
+    Ok(UnpackedLayer { blob_digest: blob.unwrap_or_else(|| diff_id.clone()), diff_id, size, is_complete })
 }
 
 /// Hashes an uncompressed archive and writes its skeleton, but no files, because they exist already.
@@ -96,8 +73,7 @@ pub(crate) fn record(
     budget: &mut Budget<'_>,
     skeleton: &Path,
 ) -> Result<(Digest, LayerSize), ImageError> {
-    let mut tar =
-        CountingReader::new(LimitedReader::new(input, budget.layer_bytes(), None, budget.limits.clone()), true);
+    let mut tar = CountingReader::new(LimitedReader::new(input, budget.layer_bytes()), true);
     let (input, skeleton) = (BufReader::with_capacity(BUFFER_BYTES, &mut tar), SkeletonWriter::create(skeleton)?);
     let mut reader = TarReader::new(RecordingReader { input, skeleton: Some(skeleton), is_paused: false });
     let mut file_bytes = 0;
@@ -112,19 +88,6 @@ pub(crate) fn record(
     reader.input.finish()?;
     let (tar_bytes, diff_id) = tar.finish().map_err(ImageError::input)?;
     Ok((diff_id.expect("the tar is always hashed"), LayerSize { file_bytes, tar_bytes }))
-}
-
-fn write_and_hash(
-    mut tar: CountingReader<impl Read>,
-    directory: &Path,
-    budget: &mut Budget<'_>,
-    skeleton: Option<SkeletonWriter>,
-) -> Result<(u64, bool, Digest), ImageError> {
-    let input = BufReader::with_capacity(BUFFER_BYTES, &mut tar);
-    let recorded = RecordingReader { input, skeleton, is_paused: false };
-    let (file_bytes, is_complete) = write_members(recorded, directory, budget)?;
-    let (_, diff_id) = tar.finish().map_err(ImageError::input)?;
-    Ok((file_bytes, is_complete, diff_id.expect("the tar is always hashed")))
 }
 
 fn write_members(

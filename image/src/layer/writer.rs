@@ -76,7 +76,6 @@ enum WriteError {
     Refused(ArchiveRefusal),
     /// A part of the path is a symbolic link. [`LayerWriter::open_parent`] follows the link.
     ThroughLink,
-    Kernel(Errno),
     Input(io::Error),
     Output(io::Error),
 }
@@ -89,7 +88,7 @@ impl From<ArchiveRefusal> for WriteError {
 
 impl From<Errno> for WriteError {
     fn from(errno: Errno) -> Self {
-        Self::Kernel(errno)
+        Self::Output(errno.into())
     }
 }
 
@@ -178,7 +177,6 @@ impl LayerWriter {
         match error {
             WriteError::Refused(refusal) => ImageError::member(path.as_bytes(), refusal),
             WriteError::ThroughLink => ImageError::member(path.as_bytes(), ArchiveRefusal::TooManyLinks(LINKS_MAX)),
-            WriteError::Kernel(errno) => ImageError::disk("unpack a layer into", &self.root_path, errno),
             WriteError::Output(source) => ImageError::disk("unpack a layer into", &self.root_path, source),
             WriteError::Input(source) => ImageError::input(source),
         }

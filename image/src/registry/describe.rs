@@ -7,7 +7,7 @@ use skep_wire::registry::{Credentials, split_search_term};
 
 use super::documents::DocumentSource;
 use super::pull::find;
-use super::registries::{PullRequest, Registries};
+use super::registries::Registries;
 use crate::Digest;
 use crate::oci::{Document, INDEX_TYPES, MANIFEST_TYPES, OciIndex, OciManifest, Platform};
 use crate::registry::client::RegistrySession;
@@ -83,9 +83,8 @@ impl Registries {
         credentials: Option<&Credentials>,
     ) -> Result<Document, RegistryError> {
         let ask = |session: RegistrySession| async move {
-            let request = PullRequest { name: name.clone(), platform: None, credentials: None };
             let source = DocumentSource { images: &self.images, session: &session };
-            Ok(find(source, &request, &Platform::of_this_processor()).await?.config)
+            find(source, name, &Platform::of_this_processor()).await.map(|(_, config)| config)
         };
         self.ask_mirrors_first(name, credentials, ask).await
     }

@@ -1,5 +1,6 @@
 //! Errors of registries.
 
+use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -203,4 +204,17 @@ impl RegistryError {
             _ => false,
         }
     }
+}
+
+/// Returns an error and all its causes, outermost first.
+pub(super) fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |error| (*error).source())
+}
+
+pub(super) fn with_causes(error: &(dyn Error + 'static)) -> String {
+    causes(error).map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+pub(super) fn innermost(error: &(dyn Error + 'static)) -> String {
+    causes(error).last().map(ToString::to_string).unwrap_or_default()
 }

@@ -1,13 +1,13 @@
 //! Pins an image name to its current digest. The pinned name keeps referring to the same image,
 //! even if the tag later moves to another image.
 
-use std::error::Error;
 use std::time::Duration;
 
 use skep_image_reference::ImageReference;
 use tokio::time::timeout;
 
 use super::client::RegistrySession;
+use super::error::with_causes;
 use super::registries::Registries;
 use crate::Digest;
 use crate::registry::Credentials;
@@ -31,27 +31,24 @@ impl Registries {
     /// Returns the id of the local image with this name and tag. Returns `None` if the image was
     /// pulled from the registry that `name` refers to. A digest in `name` is ignored.
     pub async fn loaded_id(&self, name: &ImageReference) -> Option<Digest> {
-        Digest::parse(&self.pin_tag(&name.familiar(), None, false).await.content).ok()
+        Digest::parse(&self.local_content(&name.familiar(), name).await?).ok()
     }
 
     /// Resolves an image name to an exact image, normally by asking the registry. Uses the local
     /// image instead if `ask_registry` is `false`, if the registry request fails, or if the local
     /// image was not pulled from that registry.
     pub async fn pin(&self, image: &str, credentials: Option<&Credentials>, ask_registry: bool) -> PinnedImage {
-        match self.loaded_id_in_name(image).await {
-            Some(content) => PinnedImage { content, warning: None },
-            None => self.pin_tag(image, credentials, ask_registry).await,
+        let Ok(name) = ImageReference::parse(image) else { return PinnedImage::default() };
+        if let Some(digest) = name.digest() {
+            // The digest may really be the id of an image that was loaded on this node under this
+            // name. Nodes must not try to pull such an image, because no registry knows the digest.
+            let id = self.loaded_id(&name).await.map(String::from).filter(|id| id == digest);
+            return PinnedImage { content: id.unwrap_or_default(), warning: None };
         }
-    }
-
-    /// Checks whether the digest in `image` (`NAME@DIGEST`) is really the id of an image that was
-    /// loaded on this node as `NAME`. If so, returns that id. Nodes must not try to pull such an
-    /// image, because no registry knows the digest.
-    pub(crate) async fn loaded_id_in_name(&self, image: &str) -> Option<String> {
-        let name = ImageReference::parse(image).ok()?;
-        let digest = name.digest()?;
-        let id = self.loaded_id(&name).await?.to_string();
-        (id == digest).then_some(id)
+        if let Some(own) = self.local_content(image, &name).await.filter(|content| !content.contains('@')) {
+            return PinnedImage { content: own, warning: None };
+        }
+        self.pin_in_registry(&name, credentials, ask_registry).await.explained(image)
     }
 
     /// Returns whether the registry sends the manifest with the digest in `name`. No stored copy counts.
@@ -59,16 +56,6 @@ impl Registries {
         let Some(digest) = &Digest::of_reference(name) else { return false };
         let ask = |session: RegistrySession| async move { session.manifest("", Some(digest)).await };
         matches!(timeout(RESOLVE_TIME_MAX, self.ask_mirrors_first(name, credentials, ask)).await, Ok(Ok(_)))
-    }
-
-    async fn pin_tag(&self, image: &str, credentials: Option<&Credentials>, ask_registry: bool) -> PinnedImage {
-        let Some(name) = ImageReference::parse(image).ok().filter(|name| name.digest().is_none()) else {
-            return PinnedImage::default();
-        };
-        if let Some(own) = self.local_content(image, &name).await.filter(|content| !content.contains('@')) {
-            return PinnedImage { content: own, warning: None };
-        }
-        self.pin_in_registry(&name, credentials, ask_registry).await.explained(image)
     }
 
     /// Returns `NAME@DIGEST` if the local image is from the registry in its name, and otherwise its id.
@@ -97,10 +84,7 @@ impl Registries {
         }
         let reason = match timeout(RESOLVE_TIME_MAX, self.resolve(name, credentials)).await {
             Ok(Ok(digest)) => return RegistryPin { content: format!("{}@{digest}", name.repository()), failure: None },
-            Ok(Err(error)) => {
-                let causes = std::iter::successors(error.source(), |cause| (*cause).source());
-                causes.fold(format!("failed to {error}"), |text, cause| format!("{text}: {cause}"))
-            }
+            Ok(Err(error)) => format!("failed to {}", with_causes(&error)),
             Err(_) => format!("the registry did not answer within {} s", RESOLVE_TIME_MAX.as_secs()),
         };
         RegistryPin { content, failure: Some(reason) }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use skep_image_reference::ImageReference;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
@@ -25,14 +26,6 @@ use crate::{ImageError, IncomingImage};
 /// memory.
 const WAITING_PIECES_MAX: usize = 8;
 
-/// The documents of the chosen image.
-pub(super) struct FoundImage {
-    /// The manifest of the image. If the image name refers to an index, the list contains both the
-    /// index and the manifest.
-    documents: Vec<Document>,
-    pub(super) config: Document,
-}
-
 /// Pulls an image. Tries the mirrors first, and then the registry itself.
 pub(super) async fn pull(
     registries: &Registries,
@@ -41,17 +34,17 @@ pub(super) async fn pull(
     progress: &watch::Sender<PullProgress>,
 ) -> Result<PulledImage, RegistryError> {
     let mut sessions = registries.sessions(&request.name, request.credentials.as_ref());
-    let found = loop {
-        match find(DocumentSource { images: &registries.images, session: &sessions[0] }, &request, &platform).await {
+    let (documents, config) = loop {
+        let source = DocumentSource { images: &registries.images, session: &sessions[0] };
+        match find(source, &request.name, &platform).await {
             // Remove this mirror from the list, because it cannot provide the image. Later steps
             // then skip it.
             Err(error) if sessions.len() > 1 => log_mirror(&sessions.remove(0), &error),
             other => break other?,
         }
     };
-    let digest = found.documents[0].digest().clone();
+    let digest = documents[0].digest().clone();
     let images = registries.images.clone();
-    let FoundImage { documents, config } = found;
     let incoming = Arc::new(blocking(move || images.receive(documents, config)).await?);
     progress.send_replace(initial_progress(&incoming));
     let missing = (0..incoming.layers().len()).filter(|index| !incoming.layers()[*index].is_stored);
@@ -71,14 +64,15 @@ fn log_mirror(mirror: &RegistrySession, error: &RegistryError) {
     tracing::info!(mirror = %mirror.endpoint.server, %error, "a registry mirror failed; trying the next server");
 }
 
-/// Finds the manifest for the platform and reads the configuration.
+/// Finds the manifest for the platform and reads the configuration. If the image name refers to an
+/// index, the returned list contains both the index and the manifest.
 pub(super) async fn find(
     source: DocumentSource<'_>,
-    request: &PullRequest,
+    name: &ImageReference,
     platform: &Platform,
-) -> Result<FoundImage, RegistryError> {
+) -> Result<(Vec<Document>, Document), RegistryError> {
     let mut search = ManifestSearch::new(platform.clone());
-    let first = source.named(&request.name).await?;
+    let first = source.named(name).await?;
     let mut step = search.read(&first)?;
     let mut last = None;
     loop {
@@ -91,7 +85,7 @@ pub(super) async fn find(
             SearchStep::Found(descriptor) => {
                 let config = source.config(&descriptor).await?;
                 match config.other_platform(platform)? {
-                    None => return Ok(FoundImage { documents: [first].into_iter().chain(last).collect(), config }),
+                    None => return Ok(([first].into_iter().chain(last).collect(), config)),
                     Some(other) => step = search.reject(&other)?,
                 }
             }

@@ -75,30 +75,20 @@ type PullWork = BoxFuture<'static, PullResult>;
 
 /// A weak reference to a running pull. The pull is cancelled when the last [`RunningPull`] that
 /// shares it is dropped.
+#[derive(Debug)]
 struct WeakPull {
     work: WeakShared<PullWork>,
     progress: watch::Receiver<PullProgress>,
 }
 
-impl fmt::Debug for WeakPull {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("WeakPull")
-    }
-}
-
 /// A handle to a running pull. Several callers can share one pull. The pull makes progress only
 /// while at least one caller waits in [`Self::finish`]. If all handles are dropped, the pull is
 /// cancelled and leaves no files.
+#[derive(Debug)]
 pub struct RunningPull {
     image: String,
     work: Shared<PullWork>,
     progress: watch::Receiver<PullProgress>,
-}
-
-impl fmt::Debug for RunningPull {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "RunningPull({})", self.image)
-    }
 }
 
 impl RunningPull {

@@ -130,12 +130,8 @@ impl RegistrySettings {
     }
 
     /// Returns the settings for servers that are not registries.
-    pub(super) fn for_web() -> Self {
-        Self { follows_scheme: true, ..Self::default() }
-    }
-
-    pub(super) fn admitting(self, admitted: Option<super::AdmittedTargets>) -> Self {
-        Self { admitted, ..self }
+    pub(super) fn for_web(admitted: Option<super::AdmittedTargets>) -> Self {
+        Self { follows_scheme: true, admitted, ..Self::default() }
     }
 
     /// Replaces the maximum time to wait for the next data from a server.

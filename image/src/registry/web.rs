@@ -16,6 +16,7 @@ use hyper_util::rt::TokioExecutor;
 use tokio::time::timeout;
 
 use super::connection::{Connector, RegistryConnectError};
+use super::error::with_causes;
 use super::settings::RegistrySettings;
 use super::url::{resolve, same_server};
 
@@ -70,7 +71,7 @@ impl WebFile {
     /// # Errors
     /// If the URL is invalid, or if the server cannot be reached or reports no success.
     pub async fn open(url: &str, access: WebAccess) -> io::Result<Self> {
-        let settings = Arc::new(RegistrySettings::for_web().admitting(access.admitted));
+        let settings = Arc::new(RegistrySettings::for_web(access.admitted));
         let authorization = access.authorization.as_deref();
         let first = resolve(&Uri::from_static("http://invalid/"), url.as_bytes());
         let first = first.filter(|it| it.host() != Some("invalid"));
@@ -134,7 +135,6 @@ async fn get(settings: &Arc<RegistrySettings>, url: &Uri, login: Option<&str>) -
         if let Some(RegistryConnectError::NotTls(_)) = cause.downcast_ref() {
             return io::Error::other("the server does not use TLS; write http:// instead");
         }
-        let causes = std::iter::successors(Some(cause), |cause| cause.source());
-        io::Error::other(causes.map(ToString::to_string).collect::<Vec<_>>().join(": "))
+        io::Error::other(with_causes(cause))
     })
 }

@@ -26,6 +26,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::connection::{Connector, KnownAddresses, RegistryConnectError};
+use super::error::innermost;
 use super::settings::RegistrySettings;
 use super::url::is_server;
 
@@ -97,7 +98,7 @@ impl WebClient for PooledWebClient {
 
 impl ServerPool {
     fn new(server: &str, options: &WebOptions) -> io::Result<Self> {
-        let mut settings = RegistrySettings::for_web();
+        let mut settings = RegistrySettings::for_web(None);
         let roots: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(options.extra_roots.as_bytes()).collect();
         let roots = roots.ok().filter(|roots| roots.is_empty() == options.extra_roots.is_empty());
         settings.extra_roots = roots.ok_or_else(|| invalid("the root certificate is not in the format PEM"))?;
@@ -153,10 +154,7 @@ fn invalid(reason: &str) -> io::Error {
 
 /// Leaves out the layers of the HTTP library, and the advice that fits only registries.
 fn explain(error: &(dyn Error + 'static)) -> io::Error {
-    let mut root = error;
-    while let Some(cause) = root.source() {
-        root = cause;
-    }
+    let root = innermost(error);
     let reason = match error.source().and_then(|cause| cause.downcast_ref::<RegistryConnectError>()) {
         None => return io::Error::other(format!("the connection broke: {root}")),
         Some(RegistryConnectError::NotTls(_)) => "the server does not use TLS; write http:// instead".to_owned(),

@@ -11,6 +11,7 @@ use super::image_store::ContentLease;
 use crate::catalogue::Catalogue;
 use crate::digest::Digest;
 use crate::error::ImageError;
+use crate::header::new_header;
 use crate::layer::compression::{Compression, peek};
 use crate::layer::skeleton::RebuiltArchive;
 use crate::layer::stream::CountingReader;
@@ -71,7 +72,7 @@ impl ImageStore {
         Ok(selected.keys().map(ToString::to_string).collect())
     }
 
-    fn lease_layer(&self, layer: &Digest) -> Result<ContentLease, ImageError> {
+    pub(super) fn lease_layer(&self, layer: &Digest) -> Result<ContentLease, ImageError> {
         self.lease(layer).ok_or_else(|| ImageError::NoLayer { layer: layer.to_string() })
     }
 
@@ -122,13 +123,8 @@ impl ImageStore {
 /// Reads the rest of a layer's archive, checks its digest, and returns its size.
 pub(super) fn check_archive(layer: &Digest, archive: LayerArchive) -> Result<u64, ImageError> {
     let (size, found) = archive.finish().map_err(ImageError::input)?;
-    match found.filter(|found| found != layer) {
-        None => Ok(size),
-        Some(found) => {
-            let (expected, found) = (layer.to_string(), found.to_string());
-            Err(ImageError::WrongDigest { what: format!("the stored layer {layer}"), expected, found })
-        }
-    }
+    layer.verify(&found.expect("the archive is always hashed"), format_args!("the stored layer {layer}"))?;
+    Ok(size)
 }
 
 /// A reader that records read errors, so that the caller can tell whether a copy failed while
@@ -149,14 +145,8 @@ impl<R: Read> Read for SourceReader<R> {
 }
 
 fn header(path: &str, kind: EntryType, size: u64) -> Header {
-    let mut header = Header::new_ustar();
+    let mut header = new_header(kind, if kind == EntryType::Directory { 0o755 } else { 0o644 }, size, 0);
     header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
-    header.set_entry_type(kind);
-    header.set_mode(if kind == EntryType::Directory { 0o755 } else { 0o644 });
-    header.set_uid(0);
-    header.set_gid(0);
-    header.set_mtime(0);
-    header.set_size(size);
     header.set_cksum();
     header
 }

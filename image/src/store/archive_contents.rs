@@ -11,9 +11,9 @@ use super::image_store::ContentLease;
 use crate::archive::{ArchiveRefusal, Budget, MemberPath};
 use crate::digest::Digest;
 use crate::error::{ImageError, printable};
-use crate::header::{HeaderBlock, MemberKind, TarMember, classify};
+use crate::header::{MemberKind, TarMember, classify};
 use crate::layer::compression::{Compression, peek};
-use crate::layer::stream::{CountingReader, LimitedReader};
+use crate::layer::stream::LimitedReader;
 use crate::layer::tar_reader::TarReader;
 use crate::layer::unpack::BUFFER_BYTES;
 use crate::manifest::{is_blob, link_target};
@@ -48,16 +48,6 @@ pub(super) enum ArchiveItem {
     Refused(ImageError),
 }
 
-impl ArchiveItem {
-    /// If the item is a refused layer, returns the error that explains the refusal.
-    pub(super) fn refusal(self) -> Option<ImageError> {
-        match self {
-            Self::Refused(error) => Some(error),
-            _ => None,
-        }
-    }
-}
-
 impl<'a> ArchiveContents<'a> {
     /// Reads the whole archive.
     ///
@@ -65,15 +55,11 @@ impl<'a> ArchiveContents<'a> {
     /// If the archive is refused or damaged, or if the disk is full.
     pub(super) fn read(store: &'a ImageStore, archive: impl Read, budget: &mut Budget<'_>) -> Result<Self, ImageError> {
         let (start, input) = peek(archive, Compression::MAGIC_BYTES).map_err(ImageError::input)?;
-        let compression = Compression::detect(&start);
-        let raw = CountingReader::new(input, false);
-        let compressed = (compression != Compression::None).then(|| raw.counter());
-        let decoded = compression.decompress(BufReader::with_capacity(BUFFER_BYTES, raw));
+        let decoded = Compression::detect(&start).decompress(BufReader::with_capacity(BUFFER_BYTES, input));
         // Limit the size of the decompressed archive, using the limit for unpacked images. The same
         // limit works here, because a layer takes no more space in the archive than after it is
         // unpacked.
-        let bytes_max = budget.limits.image_bytes;
-        let guard = LimitedReader { input: decoded, bytes_max, compressed, limits: budget.limits.clone(), count: 0 };
+        let guard = LimitedReader::new(decoded, budget.limits.image_bytes);
         let json_bytes_left = budget.limits.json_total_bytes;
         let mut contents = Self { store, items: BTreeMap::new(), json_bytes_left, is_complete: false };
         let mut input = BufReader::with_capacity(BUFFER_BYTES, guard);
@@ -210,8 +196,7 @@ pub(super) fn missing_member(path: &MemberPath) -> ImageError {
 }
 
 fn is_layer(start: &[u8]) -> bool {
-    let plain = <&[u8; 512]>::try_from(start)
-        .is_ok_and(|block| matches!(classify(block), Ok(HeaderBlock::End | HeaderBlock::Entry { .. })));
+    let plain = <&[u8; 512]>::try_from(start).is_ok_and(|block| classify(block).is_ok());
     plain || start.is_empty() || Compression::detect(start) != Compression::None
 }
 

@@ -59,12 +59,7 @@ impl ImageStore {
     /// # Errors
     /// If the files are refused or cannot be read, or if the disk is full.
     pub fn add_layer(&self, files: LayerFiles<'_>) -> Result<Option<HeldLayer>, ImageError> {
-        let mut budget = Budget::new(&self.inner.limits);
-        let staged = match files {
-            LayerFiles::Directory(directory) => self.stage_directory(directory, &mut budget)?,
-            LayerFiles::Archive(archive) => self.stage_whole(archive, &mut budget)?,
-        };
-        self.add_staged(staged)
+        self.add_staged(self.stage_files(files)?)
     }
 
     /// Like [`Self::add_layer`], but moves the directory into the store if both are on one filesystem.

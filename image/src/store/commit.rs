@@ -16,7 +16,7 @@ use crate::digest::Digest;
 use crate::document::ImageDocument;
 use crate::error::ImageError;
 use crate::layer::unpack::{UnpackedLayer, unpack};
-use crate::removal::ImageUsers;
+use crate::removal::{ImageUsers, in_use};
 
 /// An unpacked layer that is still in a temporary directory.
 #[derive(Debug)]
@@ -105,7 +105,7 @@ impl ImageStore {
     ) -> Result<(StagedLayer, UnpackedLayer), ImageError> {
         let temp = self.inner.dir.temp_dir()?;
         let unpacked = unpack(archive, &temp.layer_dir(), budget, Some(&temp.skeleton_dir()))?;
-        Ok((StagedLayer { diff_id: unpacked.diff_id.clone(), size: unpacked.size(), temp, replaces: false }, unpacked))
+        Ok((StagedLayer { diff_id: unpacked.diff_id.clone(), size: unpacked.size, temp, replaces: false }, unpacked))
     }
 
     /// Adds images and their staged content. If one of the images cannot be added, the store stays
@@ -251,10 +251,7 @@ impl ImageStoreState {
         let gone = before.all_ids().find(|id| users.contains(id) && after.entry(id).is_none());
         match gone.and_then(|id| Some((id, users.first(id)?))) {
             None => Ok(()),
-            Some((id, (user, is_running))) => {
-                let id = id.short().to_owned();
-                Err(ImageError::InUse { image: id.clone(), id, user: user.to_owned(), is_running })
-            }
+            Some((id, user)) => Err(in_use(id.short().to_owned(), id, user)),
         }
     }
 }

@@ -76,11 +76,7 @@ impl ImageStore {
     pub fn commit_layer(&self, files: LayerFiles<'_>, new: NewLayer) -> Result<Image, ImageError> {
         let name = if new.name.is_empty() { None } else { Some(new_name(&new.name)?) };
         let parent = if new.parent.is_empty() { None } else { Some(self.parent(&new.parent)?) };
-        let mut budget = Budget::new(&self.inner.limits);
-        let staged = match files {
-            LayerFiles::Directory(directory) => self.stage_directory(directory, &mut budget)?,
-            LayerFiles::Archive(archive) => self.stage_whole(archive, &mut budget)?,
-        };
+        let staged = self.stage_files(files)?;
         let NewLayer { name: text, config, created_by, author, comment, .. } = new;
         let is_empty = staged.diff_id.hex() == EMPTY_TAR && parent.is_some();
         let step = HistoryEntry { created: now_rfc3339(), created_by, author, comment, empty_layer: is_empty };
@@ -116,15 +112,18 @@ impl ImageStore {
 
     /// Unpacks a layer into a temporary directory. Refuses an archive that may be truncated,
     /// because no digest vouches for it.
-    pub(super) fn stage_whole(&self, archive: impl Read, budget: &mut Budget<'_>) -> Result<StagedLayer, ImageError> {
-        let (staged, unpacked) = self.stage(archive, budget)?;
+    pub(super) fn stage_whole(&self, archive: impl Read) -> Result<StagedLayer, ImageError> {
+        let (staged, unpacked) = self.stage(archive, &mut Budget::new(&self.inner.limits))?;
         if unpacked.is_complete { Ok(staged) } else { Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated }) }
     }
 
-    /// Copies the files of a directory into a new layer. The files are packed into a tar archive
-    /// and unpacked again, because the digest of this archive identifies the layer.
-    pub(super) fn stage_directory(&self, directory: &Path, budget: &mut Budget<'_>) -> Result<StagedLayer, ImageError> {
-        self.stage_packed(directory, |archive| self.stage_whole(archive, budget))
+    /// Copies files into a new layer. The files of a directory are packed into a tar archive and
+    /// unpacked again, because the digest of this archive identifies the layer.
+    pub(super) fn stage_files(&self, files: LayerFiles<'_>) -> Result<StagedLayer, ImageError> {
+        match files {
+            LayerFiles::Directory(directory) => self.stage_packed(directory, |archive| self.stage_whole(archive)),
+            LayerFiles::Archive(archive) => self.stage_whole(archive),
+        }
     }
 
     /// Calls `stage` with the archive of a directory.

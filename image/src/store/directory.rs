@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use skep_common::disk::{BackgroundRemover, TempPath};
 
-use crate::catalogue::{Catalogue, Index};
+use crate::catalogue::{Catalogue, CatalogueEntry, Index};
 use crate::digest::Digest;
 use crate::error::ImageError;
 
@@ -161,8 +161,8 @@ impl StoreDir {
             self.load_config(&id).into_iter().for_each(|config| catalogue.insert(&id, config, record.clone()));
         }
         for (id, record) in index.removed {
-            if let Some(config) = self.load_config(&id) {
-                catalogue.insert_removed(id, config, record);
+            if let Some(oci_config) = self.load_config(&id) {
+                catalogue.removed.insert(id, CatalogueEntry { record, oci_config, lost_name: None });
             }
         }
         catalogue.layers = index.layers;
@@ -171,16 +171,10 @@ impl StoreDir {
         catalogue.builtin = index.builtin;
         catalogue.remove_unused_content(&std::collections::BTreeMap::new());
         for path in [self.layers(), self.skeletons()] {
-            self.remove_unlisted(&path, |name| {
-                Digest::from_hex(name).is_ok_and(|layer| catalogue.layers.contains_key(&layer))
-            })?;
+            self.remove_unlisted(&path, |layer| catalogue.layers.contains_key(layer))?;
         }
-        self.remove_unlisted(&self.blobs(), |name| {
-            Digest::from_hex(name).is_ok_and(|blob| catalogue.blobs.contains_key(&blob))
-        })?;
-        self.remove_unlisted(&self.configs(), |name| {
-            Digest::from_hex(name).is_ok_and(|id| catalogue.entry(&id).is_some())
-        })?;
+        self.remove_unlisted(&self.blobs(), |blob| catalogue.blobs.contains_key(blob))?;
+        self.remove_unlisted(&self.configs(), |id| catalogue.entry(id).is_some())?;
         Ok(catalogue)
     }
 
@@ -205,10 +199,11 @@ impl StoreDir {
         Ok((used * stat.f_frsize, (used + stat.f_bavail) * stat.f_frsize))
     }
 
-    fn remove_unlisted(&self, directory: &Path, keep: impl Fn(&str) -> bool) -> Result<(), ImageError> {
+    fn remove_unlisted(&self, directory: &Path, keep: impl Fn(&Digest) -> bool) -> Result<(), ImageError> {
         let listed = fs::read_dir(directory).map_err(|error| ImageError::disk("list", directory, error))?;
         for entry in listed.flatten() {
-            if !entry.file_name().to_str().is_some_and(&keep) {
+            let digest = entry.file_name().to_str().and_then(|name| Digest::from_hex(name).ok());
+            if !digest.as_ref().is_some_and(&keep) {
                 self.remove_in_background(vec![self.move_to_temp(&entry.path())?]);
             }
         }

@@ -19,7 +19,7 @@ use super::builtin::refers_to_builtin;
 use super::commit::{NewImage, StagedContent};
 use super::directory::StoreDir;
 use super::remove::ContainerImage;
-use crate::archive::{ArchiveLimits, Budget};
+use crate::archive::ArchiveLimits;
 use crate::catalogue::Catalogue;
 use crate::config::{Image, ImageConfig};
 use crate::digest::Digest;
@@ -187,7 +187,7 @@ impl ImageStore {
     ) -> Result<Image, ImageError> {
         let comment = if comment.is_empty() { IMPORT_COMMENT } else { comment };
         let name = if reference.is_empty() { None } else { Some(new_name(reference)?) };
-        let staged = self.stage_whole(archive, &mut Budget::new(&self.inner.limits))?;
+        let staged = self.stage_whole(archive)?;
         self.inner.dir.sync_files()?;
         let step = HistoryEntry { created: now_rfc3339(), comment: comment.to_owned(), ..HistoryEntry::default() };
         let tagged_s = if name.is_some() { now_s() } else { 0 };

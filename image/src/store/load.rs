@@ -121,14 +121,14 @@ struct ManifestEntries {
 /// Reads the manifests. If the archive has both `manifest.json` and `index.json`, only
 /// `manifest.json` is used, because it contains the names of all images.
 fn read_manifests(contents: &ArchiveContents<'_>, wanted: &Platform) -> Result<ManifestEntries, ImageError> {
-    if let Some(saved) = json::<Vec<SavedImage>>(contents, &top_level("manifest.json"))? {
+    if let Some(saved) = json::<Vec<SavedImage>>(contents, "manifest.json")? {
         if saved.is_empty() {
             return Err(inconsistent("manifest.json", "it names no image"));
         }
         let entries = saved.into_iter().map(SavedImage::into_entry).collect::<Result<_, _>>()?;
         return Ok(ManifestEntries { entries, left_out: Vec::new() });
     }
-    match json::<OciIndex>(contents, &top_level("index.json"))? {
+    match json::<OciIndex>(contents, "index.json")? {
         Some(index) => {
             PlatformSearch { contents, wanted, left: DESCRIPTORS_MAX, present: BTreeSet::new(), artifacts: 0 }
                 .images(index)
@@ -142,13 +142,10 @@ pub(super) fn inconsistent(name: &str, why: &'static str) -> ImageError {
     ImageError::Inconsistent { name: name.to_owned(), why }
 }
 
-fn top_level(name: &str) -> MemberPath {
-    MemberPath::from_components(&[name.as_bytes()])
-}
-
-fn json<T: DeserializeOwned>(contents: &ArchiveContents<'_>, path: &MemberPath) -> Result<Option<T>, ImageError> {
-    let Some(bytes) = contents.json(path)? else { return Ok(None) };
-    crate::json::parse(bytes).map(Some).map_err(|source| ImageError::InvalidJson { name: printable_path(path), source })
+/// Parses the document `name` at the top level of the archive, if it exists.
+fn json<T: DeserializeOwned>(contents: &ArchiveContents<'_>, name: &str) -> Result<Option<T>, ImageError> {
+    let Some(bytes) = contents.json(&MemberPath::from_components(&[name.as_bytes()]))? else { return Ok(None) };
+    crate::json::parse(bytes).map(Some).map_err(|source| ImageError::InvalidJson { name: name.to_owned(), source })
 }
 
 fn printable_path(path: &MemberPath) -> String {
@@ -165,13 +162,9 @@ fn verified_bytes<'a>(contents: &'a ArchiveContents<'_>, blob: &Blob) -> Result<
 
 fn check_digest(blob: &Blob, found: &Digest) -> Result<(), ImageError> {
     match &blob.digest {
-        Some(expected) if expected != found => Err(wrong_digest(printable_path(&blob.path), expected, found)),
-        _ => Ok(()),
+        Some(expected) => expected.verify(found, printable_path(&blob.path)),
+        None => Ok(()),
     }
-}
-
-fn wrong_digest(what: String, expected: &Digest, found: &Digest) -> ImageError {
-    ImageError::WrongDigest { what, expected: expected.to_string(), found: found.to_string() }
 }
 
 fn verified_json<T: DeserializeOwned>(contents: &ArchiveContents<'_>, blob: &Blob) -> Result<T, ImageError> {
@@ -364,15 +357,13 @@ impl LayerSet {
             }
             ArchiveItem::KnownLayer(lease) => &lease.digest,
             _ => {
-                return Err(contents
-                    .take(&path)
-                    .and_then(ArchiveItem::refusal)
-                    .unwrap_or_else(|| missing_member(&blob.path)));
+                let Some(ArchiveItem::Refused(error)) = contents.take(&path) else {
+                    return Err(missing_member(&blob.path));
+                };
+                return Err(error);
             }
         };
-        if found != diff_id {
-            return Err(wrong_digest(format!("layer {}", printable_path(&blob.path)), diff_id, found));
-        }
+        diff_id.verify(found, format_args!("layer {}", printable_path(&blob.path)))?;
         self.paths.entry(diff_id.clone()).or_insert(path);
         Ok(())
     }

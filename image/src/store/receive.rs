@@ -22,7 +22,7 @@ use crate::digest::{Digest, Hasher};
 use crate::document::ImageDocument;
 use crate::error::ImageError;
 use crate::layer::unpack::unpack;
-use crate::oci::{Descriptor, Document, OciManifest};
+use crate::oci::{Document, OciManifest};
 
 /// An image that is being received from a registry. Users can see the image only after
 /// [`Self::commit`]. If this value is dropped earlier, the files of the image are removed.
@@ -86,7 +86,8 @@ impl ImageStore {
             if let Some([_, unpacked]) = &lease {
                 check_diff_id(&packed.digest, diff_id, &unpacked.digest)?;
             }
-            layers.push(IncomingLayer::new(packed, diff_id, lease.is_some()));
+            let (digest, diff_id) = (packed.digest.clone(), diff_id.clone());
+            layers.push(IncomingLayer { digest, size_bytes: packed.size, is_stored: lease.is_some(), diff_id });
             leases.extend(lease.into_iter().flatten());
         }
         Ok(IncomingImage {
@@ -99,12 +100,6 @@ impl ImageStore {
             staged: Mutex::default(),
             leases,
         })
-    }
-}
-
-impl IncomingLayer {
-    fn new(packed: &Descriptor, diff_id: &Digest, is_stored: bool) -> Self {
-        Self { digest: packed.digest.clone(), size_bytes: packed.size, is_stored, diff_id: diff_id.clone() }
     }
 }
 
@@ -139,24 +134,23 @@ impl IncomingImage {
     pub fn write_layer(&self, layer: &IncomingLayer, content: impl Read) -> Result<(), ImageError> {
         let limits = &self.store.inner.limits;
         let before = *self.spent.lock();
-        let mut budget = Budget::after(limits, before);
+        let mut budget = Budget { limits, spent: before };
         let temp = self.store.inner.dir.temp_dir()?;
         let path = temp.blob_file();
         let mut copy = CopyingReader::new(content, &path, layer)?;
         let unpacked = unpack(&mut copy, &temp.layer_dir(), &mut budget, None);
         let total = {
             let mut spent = self.spent.lock();
-            spent.add(before, budget.spent());
+            spent.add(before, budget.spent);
             *spent
         };
         let long_digest = copy.finish(&path)?;
         let unpacked = unpacked?;
         total.check(limits).map_err(|refusal| ImageError::Archive { refusal })?;
-        let size = unpacked.size();
-        check_layer_digest(&layer.digest, &long_digest.unwrap_or(unpacked.blob_digest))?;
+        layer.digest.verify(&long_digest.unwrap_or(unpacked.blob_digest), format_args!("layer {}", layer.digest))?;
         check_diff_id(&layer.digest, &layer.diff_id, &unpacked.diff_id)?;
         let blob = StagedBlob { digest: layer.digest.clone(), path };
-        let staged = StagedLayer { diff_id: unpacked.diff_id, size, temp, replaces: false };
+        let staged = StagedLayer { diff_id: unpacked.diff_id, size: unpacked.size, temp, replaces: false };
         self.staged.lock().push((staged, blob));
         Ok(())
     }
@@ -207,21 +201,9 @@ impl IncomingImage {
     }
 }
 
-fn check_layer_digest(expected: &Digest, found: &Digest) -> Result<(), ImageError> {
-    if expected == found {
-        return Ok(());
-    }
-    let (expected, found) = (expected.to_string(), found.to_string());
-    Err(ImageError::WrongDigest { what: format!("layer {expected}"), expected, found })
-}
-
 /// Checks that the digest of an unpacked layer matches the digest in the image configuration.
 fn check_diff_id(layer: &Digest, expected: &Digest, found: &Digest) -> Result<(), ImageError> {
-    if expected == found {
-        return Ok(());
-    }
-    let what = format!("the unpacked layer {layer}");
-    Err(ImageError::WrongDigest { what, expected: expected.to_string(), found: found.to_string() })
+    expected.verify(found, format_args!("the unpacked layer {layer}"))
 }
 
 /// Reads a compressed layer, and also writes its bytes to a file.

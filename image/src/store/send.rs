@@ -98,7 +98,7 @@ impl ImageStore {
             if layers.iter().any(|known| known.diff_id == *layer) {
                 continue;
             }
-            leases.push(self.lease(layer).ok_or_else(|| ImageError::NoLayer { layer: layer.to_string() })?);
+            leases.push(self.lease_layer(layer)?);
             // No media type stands for xz or bzip2, so a new manifest needs another copy of such a layer.
             let has_type = |blob: &&Digest| {
                 !matches!(compression(&self.inner.dir.blob(blob)), Compression::Xz | Compression::Bzip2)

@@ -90,7 +90,7 @@ impl LayerWriter {
             (Err(Errno::NOENT), Some(budget)) => self.make_implied_directory(names, budget)?,
             (Err(Errno::NOENT), None) => return Err(ArchiveRefusal::BadLinkTarget.into()),
             (Err(Errno::NOTDIR | Errno::LOOP), budget) => self.replace_whiteout(names, budget)?,
-            (Err(errno), _) => return Err(WriteError::Kernel(errno)),
+            (Err(errno), _) => return Err(errno.into()),
         };
         self.open_dirs.push((name.to_vec(), fd));
         Ok(())

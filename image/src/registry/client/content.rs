@@ -7,10 +7,10 @@ use http_body_util::BodyExt;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::session::{RegistryRequest, RegistrySession, chance, innermost};
+use super::session::{RegistryRequest, RegistrySession, chance};
 use crate::Digest;
 use crate::oci::{Descriptor, Document, INDEX_TYPES, MANIFEST_TYPES};
-use crate::registry::error::RegistryError;
+use crate::registry::error::{RegistryError, innermost};
 use crate::registry::retry::Backoff;
 
 /// Maximum size of a manifest or a configuration in bytes. Registries accept no larger manifests.

@@ -19,7 +19,7 @@ use super::authorization::SharedTokens;
 use super::body::{FileProgress, Payload, RegistryBody};
 use crate::printable;
 use crate::registry::connection::{Connector, RegistryConnectError, refuses_client_certificate};
-use crate::registry::error::RegistryError;
+use crate::registry::error::{RegistryError, causes, innermost, with_causes};
 use crate::registry::retry::{Backoff, retry_after};
 use crate::registry::settings::{RegistryEndpoint, RegistrySettings};
 use crate::registry::url::{resolve, same_server};
@@ -402,21 +402,10 @@ fn transport_error(server: String, error: &(dyn Error + 'static)) -> RegistryErr
     if refuses_client_certificate(error) {
         return RegistryError::ClientCertificate { server };
     }
-    let mut cause = Some(error);
-    while let Some(error) = cause {
-        if error.is::<RegistryConnectError>() {
-            let causes = std::iter::successors(Some(error), |error| (*error).source());
-            let reason = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
-            return RegistryError::Unreachable { server, reason };
-        }
-        cause = error.source();
+    match causes(error).find(|cause| cause.is::<RegistryConnectError>()) {
+        Some(cause) => RegistryError::Unreachable { server, reason: with_causes(cause) },
+        None => RegistryError::Interrupted { server, reason: innermost(error) },
     }
-    RegistryError::Interrupted { server, reason: innermost(error) }
-}
-
-pub(super) fn innermost(error: &(dyn Error + 'static)) -> String {
-    let causes = std::iter::successors(Some(error), |error| (*error).source());
-    causes.last().map(ToString::to_string).unwrap_or_default()
 }
 
 /// Returns a random number for the retry jitter.

@@ -13,6 +13,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::algorithms::signing_key;
 use super::verifier::public_key;
+use crate::registry::error::causes;
 
 /// The client certificates of a connection, the preferred one first.
 #[derive(Debug)]
@@ -51,8 +52,7 @@ pub(super) fn read_pair(path: &Path) -> io::Result<Arc<CertifiedKey>> {
 /// Returns whether a request has failed because the server got no acceptable client certificate.
 pub(in crate::registry) fn refuses_client_certificate(error: &(dyn Error + 'static)) -> bool {
     use AlertDescription::{BadCertificate, CertificateExpired, CertificateRequired, CertificateUnknown, UnknownCA};
-    let causes = std::iter::successors(Some(error), |error| (*error).source());
-    let mut causes = causes.filter_map(|error| error.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref());
+    let mut causes = causes(error).filter_map(|error| error.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref());
     causes.any(|error| {
         matches!(
             error,

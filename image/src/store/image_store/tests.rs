@@ -9,6 +9,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::ArchiveRefusal;
+use crate::archive::Budget;
 
 mod archives;
 mod committing;

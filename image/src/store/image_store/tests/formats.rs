@@ -79,9 +79,8 @@ fn devices_outside_the_dev_directory_are_imported() {
 
 #[test]
 fn gigabytes_of_zeros_are_within_the_default_limits() {
-    let compressed = std::rc::Rc::new(std::cell::Cell::new(1_000));
     let limits = ArchiveLimits::DEFAULT;
-    let mut reader = crate::layer::stream::LimitedReader::new(&b"x"[..], limits.layer_bytes, Some(compressed), limits);
+    let mut reader = crate::layer::stream::LimitedReader::new(&b"x"[..], limits.layer_bytes);
     reader.count = 2_000 << 20;
     assert_eq!(reader.read(&mut [0]).unwrap(), 1);
 }

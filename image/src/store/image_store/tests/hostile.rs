@@ -9,8 +9,6 @@ fn small() -> ArchiveLimits {
         image_bytes: 2 << 20,
         members: 50,
         metadata_bytes: 10_000,
-        ratio: 10,
-        bomb_free_bytes: 64 << 10,
         json_bytes: 1_000,
         json_total_bytes: 5_000,
         layers: 3,
@@ -169,8 +167,8 @@ fn corrupt_compressed_archives_are_refused() {
 fn archive_that_exceeds_a_size_limit_is_refused() {
     let limits = small();
     let zeros = vec![0; 900 << 10];
-    let bomb = archives::gzip(&Tar::new().file("zeros", &zeros).finish());
-    assert_eq!(refusal(&bomb), ArchiveRefusal::CompressionBomb(limits.ratio));
+    let bomb = archives::gzip(&Tar::new().file("a", &zeros).file("b", &zeros).finish());
+    assert_eq!(refusal(&bomb), ArchiveRefusal::TooManyBytes(limits.layer_bytes));
     let noise = Tar::new().file("a", &zeros).file("b", &zeros).finish();
     assert_eq!(refusal(&noise), ArchiveRefusal::TooManyBytes(limits.layer_bytes));
     let absurd = Tar::new().member(b"a", b'0', b"", |header| header.set_size(1 << 50)).finish();

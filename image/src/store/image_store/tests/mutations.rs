@@ -20,8 +20,6 @@ fn limits() -> ArchiveLimits {
         image_bytes: 4 << 20,
         members: 200,
         metadata_bytes: 20_000,
-        ratio: 50,
-        bomb_free_bytes: 256 << 10,
         json_bytes: 20_000,
         json_total_bytes: 100_000,
         layers: 5,
