@@ -84,20 +84,11 @@ impl Builder {
         joined(task.await)
     }
 
-    /// Plans a build without running a step.
+    /// Plans a build without running a step, and returns the warnings. Covers all stages unless the
+    /// request has a target.
     ///
     /// # Errors
     /// If the Dockerfile is wrong, or if a base image cannot be found.
-    pub async fn check(&self, request: BuildRequest, client: Arc<dyn BuildClient>) -> Result<()> {
-        let (events, _) = mpsc::channel(1);
-        let build = Build::new(self.host.clone(), request, client, events, self.stop.child_token());
-        Box::pin(build.plan(false)).await.map(drop)
-    }
-
-    /// Like [`Self::check`], but covers all stages unless the request has a target, and returns the warnings.
-    ///
-    /// # Errors
-    /// Same as [`Self::check`].
     pub async fn review(
         &self,
         request: BuildRequest,

@@ -33,15 +33,11 @@ pub trait BuildClient: Send + Sync {
     /// Returns the user's login for a registry, such as `docker.io` or `localhost:5000`.
     async fn credentials(&self, registry: &str) -> Option<Credentials>;
 
-    /// Copies the cluster's image with this name to the machine if the user may read it, and returns its
-    /// digest. Fails with [`io::ErrorKind::TimedOut`] if the cluster does not answer.
-    async fn cluster_image(&self, _name: &str, _search: ClusterSearch) -> io::Result<Option<String>> {
-        Ok(None)
-    }
-
-    /// Like [`Self::cluster_image`], for a platform, and with what the user should know.
-    async fn cluster_base(&self, name: &str, _: Option<&Platform>, search: ClusterSearch) -> io::Result<ClusterBase> {
-        Ok(ClusterBase { digest: self.cluster_image(name, search).await?, ..ClusterBase::default() })
+    /// Copies the cluster's image with this name and platform to the machine if the user may read it.
+    /// Returns its digest, and what the user should know. Fails with [`io::ErrorKind::TimedOut`] if
+    /// the cluster does not answer.
+    async fn cluster_base(&self, _name: &str, _: Option<&Platform>, _: ClusterSearch) -> io::Result<ClusterBase> {
+        Ok(ClusterBase::default())
     }
 
     /// Returns the client's name for its project. Only builds with the same name share transferred files.

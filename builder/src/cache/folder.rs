@@ -1,9 +1,9 @@
 //! Folders that are removed after their last use, unless the cache keeps them.
 
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::{fs, io};
 
 use skep_common::disk::{BackgroundRemover, TempPath};
 
@@ -16,12 +16,6 @@ pub(crate) struct Folder {
 }
 
 impl Folder {
-    pub(super) fn create(parent: &Path, remover: &Arc<BackgroundRemover>) -> io::Result<Self> {
-        let path = parent.join(uuid::Uuid::new_v4().simple().to_string());
-        fs::create_dir(&path)?;
-        Ok(Self::existing(path, remover))
-    }
-
     pub(super) fn existing(path: PathBuf, remover: &Arc<BackgroundRemover>) -> Self {
         Self { path, is_kept: AtomicBool::new(false), remover: Arc::clone(remover) }
     }

@@ -137,7 +137,9 @@ impl BuildCache {
     pub(crate) fn new_folder(&self) -> io::Result<Folder> {
         let parent = self.root.join("files");
         DirBuilder::new().recursive(true).mode(0o700).create(&parent)?;
-        Folder::create(&parent, &self.remover)
+        let path = parent.join(uuid::Uuid::new_v4().simple().to_string());
+        fs::create_dir(&path)?;
+        Ok(Folder::existing(path, &self.remover))
     }
 
     pub(crate) fn get(&self, key: &Digest) -> Option<Arc<CacheEntry>> {

@@ -82,8 +82,7 @@ impl ActiveStep {
         let file = folder.path.join("content");
         let mut modified_s = self.epoch_s;
         if let CopySource::Url { url, checksum, .. } = source {
-            let done = self.build.download(url, checksum.as_deref(), &file).await?;
-            modified_s = done.modified_seconds.or(Some(0));
+            modified_s = self.build.download(url, checksum.as_deref(), &file).await?.or(Some(0));
         } else if let CopySource::Inline { content, .. } = source {
             fs::write(&file, content)?;
         }

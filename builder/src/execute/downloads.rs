@@ -12,12 +12,12 @@ use crate::context::ContextFiles;
 use crate::error::{BuildError, Result};
 use crate::files::{FileKind, FileTree, HashWriter};
 use crate::plan::MountAccess;
-use crate::remote::{Checkout, Download, GitAccess, GitSource, LoginSecret, checkout, download, web_secrets};
+use crate::remote::{Checkout, GitAccess, GitSource, LoginSecret, checkout, download, web_secrets};
 use skep_image::registry::{AdmittedTargets, WebAccess};
 
 impl Build {
-    /// Downloads `url` into the file `to`.
-    pub(super) async fn download(&self, url: &str, checksum: Option<&str>, to: &Path) -> Result<Download> {
+    /// Downloads `url` into the file `to`. Returns the Unix time of its last change, if it is known.
+    pub(super) async fn download(&self, url: &str, checksum: Option<&str>, to: &Path) -> Result<Option<i64>> {
         let is_limited = self.client.limits().is_some_and(|limits| !limits.allows_host_network());
         let admitted = self.reach().or(is_limited.then(Vec::new)).map(|reach| {
             let runtime = Arc::clone(&self.host.runtime);

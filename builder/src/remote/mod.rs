@@ -23,7 +23,6 @@ pub use address::{GitSource, hide_logins, is_web_url};
 pub use branches::{BranchHead, FollowedRemote, ListedRefs, SshIdentity};
 pub use git::{Checkout, GitAccess, checkout};
 pub(crate) use login::{LoginSecret, web_secrets};
-pub use web::Download;
 pub(crate) use web::download;
 
 /// A source cannot be fetched.

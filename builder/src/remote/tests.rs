@@ -45,10 +45,10 @@ async fn download_is_complete_or_fails() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("a"), "text").unwrap();
     let (url, to) = (serve(dir.path()).await, dir.path().join("copy"));
-    let file = download(&format!("{url}/to//a"), Default::default(), Some(&Digest::of(b"text").to_string()), &to)
+    let modified_s = download(&format!("{url}/to//a"), Default::default(), Some(&Digest::of(b"text").to_string()), &to)
         .await
         .unwrap();
-    assert_eq!((file.size, file.modified_seconds, fs::read(&to).unwrap()), (4, Some(60), b"text".to_vec()));
+    assert_eq!((modified_s, fs::read(&to).unwrap()), (Some(60), b"text".to_vec()));
 
     let elsewhere = format!("to/{}/a", address::take_login(&serve(dir.path()).await).0);
     let empty = Digest::of(b"").to_string();
@@ -116,7 +116,7 @@ async fn download_undoes_only_the_compression_of_the_transport() {
     for (name, original) in [("a.js", Some("a")), ("a.gz", Some("a.gz")), ("cut.js", None)] {
         let file = download(&format!("{url}/{name}"), Default::default(), None, &dir.path().join("copy")).await;
         let expected = original.map(|name| Digest::of(&fs::read(dir.path().join(name)).unwrap()));
-        assert_eq!(file.ok().map(|file| file.digest), expected, "{name}");
+        assert_eq!(file.ok().map(|_| Digest::of(&fs::read(dir.path().join("copy")).unwrap())), expected, "{name}");
     }
 }
 
