@@ -3,6 +3,7 @@
 use skep_proto::model::backup_policy::{BackupPolicy, POLICY_KEYS, POLICY_LABEL, policy_label};
 use skep_proto::pb;
 
+use super::paths::mounts;
 use super::stack::Converter;
 use crate::field::{Field, Fields};
 use crate::remark::Result;
@@ -42,8 +43,7 @@ fn backup_key<'a>(owner: &Fields<'a>) -> Result<Field<'a>> {
 
 /// Returns the labels for the mounts at which a service writes to a volume, or only reads it.
 fn labels_for(spec: &pb::ServiceSpec, volume: &str, read_only: bool) -> Vec<String> {
-    let mounts = spec.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.mounts);
-    mounts
+    mounts(spec)
         .filter(|mount| mount.source == volume && mount.read_only == read_only)
         .map(|mount| policy_label(&mount.target))
         .collect()

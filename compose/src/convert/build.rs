@@ -93,7 +93,7 @@ impl Converter<'_> {
         }
         fields.finish()?;
         let service = self.service_name(service.own.key);
-        self.builds.push(ServiceBuild { service, place: field.place.clone(), section });
+        self.result.builds.push(ServiceBuild { service, place: field.place.clone(), section });
         Ok(())
     }
 

@@ -108,7 +108,7 @@ impl Converter<'_> {
         let (image, build) = (service.get("image"), service.get("build"));
         if image.is_set() {
             if build.is_set() {
-                self.named_builds.insert(self.service_name(service.own.key));
+                self.result.named_builds.insert(self.service_name(service.own.key));
             }
             return image.text();
         }
@@ -124,7 +124,7 @@ impl Converter<'_> {
             });
         }
         let key = service.own.key;
-        self.unnamed_images.insert(self.service_name(key), self.scoped(key).to_ascii_lowercase());
+        self.result.unnamed_images.insert(self.service_name(key), self.scoped(key).to_ascii_lowercase());
         Ok(format!("{}-{key}", self.project.name).to_ascii_lowercase())
     }
 }

@@ -26,7 +26,7 @@ impl Converter<'_> {
             rollback: !rollback.fields()?.get("order").is_set(),
             image: None,
         };
-        self.open_orders.insert(spec.name.clone(), open);
+        self.result.open_orders.insert(spec.name.clone(), open);
         let endpoint = [("vip", pb::EndpointMode::Vip), ("dnsrr", pb::EndpointMode::Dnsrr)];
         spec.set_endpoint_mode(deploy.get("endpoint_mode").choice(&endpoint)?.unwrap_or_default());
         let mut restart = restart(self.prefer(deploy.get("restart_policy"), service.get("restart")))?;

@@ -5,7 +5,7 @@ use std::path::Path;
 use skep_proto::pb;
 
 use super::container::unless_default;
-use super::paths::RelativeMount;
+use super::paths::{RelativeMount, mounts};
 use super::stack::{Converter, memory_of};
 use crate::field::{Field, Fields};
 use crate::load::RELATIVE_KEY;
@@ -133,8 +133,7 @@ impl Converter<'_> {
     pub(super) fn project_mounts(&self, stack: &pb::StackSpec) -> (Vec<ProjectMount>, Vec<RelativeMount>) {
         let (mut travelling, mut relative) = (Vec::new(), Vec::new());
         for spec in stack.services.iter().flat_map(|service| &service.spec) {
-            let mounts = spec.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.mounts);
-            for pb::Mount { source, target, read_only, .. } in mounts {
+            for pb::Mount { source, target, read_only, .. } in mounts(spec) {
                 let Some(users) = self.binds.get(&(source.clone(), target.clone())) else { continue };
                 let Some(bind) = users.get(&spec.name).or(users.values().min_by_key(|it| it.travels)) else { continue };
                 let (service, source, target) = (spec.name.clone(), source.clone(), target.clone());

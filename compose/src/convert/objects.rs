@@ -120,7 +120,7 @@ impl Converter<'_> {
             }
             self.remarks.notices.extend(remarks.notices);
             self.remarks.missing.extend(remarks.missing);
-            self.places.entry(spec.name.clone()).or_insert_with(|| place.clone());
+            self.result.places.entry(spec.name.clone()).or_insert_with(|| place.clone());
             if spec.content.is_some()
                 && *used.entry((section, spec.name.clone())).or_insert_with(|| spec.clone()) != spec
             {

@@ -11,6 +11,7 @@ use skep_proto::pb;
 use skep_proto::pb::service_spec::Mode;
 
 use super::container::{escape_braces, hook};
+use super::paths::mounts;
 use super::stack::{Converter, memory_of};
 use crate::field::Field;
 use crate::remark::Result;
@@ -73,7 +74,7 @@ impl Converter<'_> {
     ) -> Result<pb::ServiceSpec> {
         let name = format!("{}-pre-start-{number}", owner.name);
         ServiceName::new(&name).map_err(|error| item.place.error(format!("failed to {error}")))?;
-        if let Some(other) = self.places.insert(name.clone(), item.place.clone()) {
+        if let Some(other) = self.result.places.insert(name.clone(), item.place.clone()) {
             return Err(item.error(format!("gets the name {name}, like the service in {other}; rename that service")));
         }
         let task = owner.task.clone().unwrap_or_default();
@@ -154,8 +155,4 @@ fn runs_on_demand(spec: &pb::ServiceSpec) -> bool {
         Some(Mode::ReplicatedJob(job)) => job.total_completions <= 1,
         _ => false,
     }
-}
-
-fn mounts(spec: &pb::ServiceSpec) -> impl Iterator<Item = &pb::Mount> {
-    spec.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.mounts)
 }

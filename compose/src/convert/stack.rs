@@ -22,7 +22,7 @@ use crate::text;
 use crate::yaml::MemoryBudget;
 
 /// A project, converted to the messages that the managers accept.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Stack {
     /// The services, and the networks, secrets and configs that are not external.
     pub spec: pb::StackSpec,
@@ -82,21 +82,7 @@ impl Project {
         let spec = converter.stack().map_err(|error| self.remarks.explain(error))?;
         converter.remarks.tidy();
         let (folder, (project_mounts, relative_mounts)) = (self.folder.clone(), converter.project_mounts(&spec));
-        let Converter { places, remarks, builds, unnamed_images, named_builds, port_places, .. } = converter;
-        Ok(Stack {
-            spec,
-            places,
-            remarks,
-            folder,
-            builds,
-            unnamed_images,
-            named_builds,
-            project_mounts,
-            relative_mounts,
-            unsent_paths: Vec::new(),
-            open_orders: converter.open_orders,
-            port_places,
-        })
+        Ok(Stack { spec, remarks: converter.remarks, folder, project_mounts, relative_mounts, ..converter.result })
     }
 }
 
@@ -114,15 +100,11 @@ pub(super) struct Converter<'a> {
     /// Counts the values that the conversion multiplies, such as port ranges and shared mounts.
     pub(super) budget: MemoryBudget,
     pub(super) service_keys: BTreeSet<&'a str>,
-    pub(super) places: BTreeMap<String, Place>,
-    pub(super) open_orders: BTreeMap<String, pb::OpenOrder>,
+    /// Collects the places, the builds and the open orders of the stack.
+    pub(super) result: Stack,
     pub(super) reads_builds: bool,
-    pub(super) builds: Vec<ServiceBuild>,
-    pub(super) unnamed_images: BTreeMap<String, String>,
-    pub(super) named_builds: BTreeSet<String>,
     /// The bind mounts by source and target, and then by service.
     pub(super) binds: BTreeMap<(String, String), BTreeMap<String, WrittenBind>>,
-    port_places: BTreeMap<String, PortPlaces>,
 }
 
 impl<'a> Converter<'a> {
@@ -134,14 +116,9 @@ impl<'a> Converter<'a> {
             declared: Declarations::default(),
             budget: MemoryBudget::until(machine.deadline()),
             service_keys: BTreeSet::new(),
-            places: BTreeMap::new(),
-            open_orders: BTreeMap::new(),
+            result: Stack::default(),
             reads_builds: false,
-            builds: Vec::new(),
-            unnamed_images: BTreeMap::new(),
-            named_builds: BTreeSet::new(),
             binds: BTreeMap::new(),
-            port_places: BTreeMap::new(),
         }
     }
 
@@ -225,7 +202,7 @@ impl<'a> Converter<'a> {
     pub(super) fn service(&mut self, service: &Fields<'a>) -> Result<pb::StackService> {
         let name = self.service_name(service.own.key);
         ServiceName::new(&name).map_err(|error| service.own.place.error(format!("failed to {error}")))?;
-        if let Some(other) = self.places.insert(name.clone(), service.own.place.clone()) {
+        if let Some(other) = self.result.places.insert(name.clone(), service.own.place.clone()) {
             return Err(service.own.error(format!("gets the name {name}, like the service in {other}; rename one")));
         }
         self.foreign_keys(service)?;
@@ -243,7 +220,7 @@ impl<'a> Converter<'a> {
         let (mut ports, port_places) = ports::ports(service.get("ports"), &mut self.remarks)?;
         let bytes = size_of::<pb::StackService>() + ports.len() * size_of::<(pb::PortConfig, Place)>();
         self.budget.spend(bytes, service.own.place)?;
-        self.port_places.insert(name.clone(), port_places);
+        self.result.port_places.insert(name.clone(), port_places);
         if task.networks.iter().any(|attachment| attachment.network == "host") && !ports.is_empty() {
             self.no_effect(service.get("ports"), "the tasks use the network of their node");
             ports.clear();

@@ -137,6 +137,6 @@ fn awaited_jobs(stack: &pb::StackSpec) -> BTreeSet<&str> {
     all.filter(|it| it.condition() == pb::DependencyCondition::Completed).map(|it| it.service.as_str()).collect()
 }
 
-fn mounts(spec: &pb::ServiceSpec) -> impl Iterator<Item = &pb::Mount> {
+pub(super) fn mounts(spec: &pb::ServiceSpec) -> impl Iterator<Item = &pb::Mount> {
     spec.task.iter().flat_map(|task| &task.container).flat_map(|container| &container.mounts)
 }
