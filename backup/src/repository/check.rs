@@ -39,9 +39,7 @@ impl CheckOptions {
 pub struct CheckSummary {
     /// The number of snapshots.
     pub snapshots: u64,
-    /// The number of packs that were read completely.
-    pub packs_read: u64,
-    /// The size of these packs.
+    /// The size of the packs that were read completely.
     pub bytes_read: u64,
 }
 
@@ -132,7 +130,6 @@ impl Inspection {
             match read {
                 Ok(_) => {
                     self.notes.damaged.remove(&pack.id);
-                    self.summary.packs_read += 1;
                     self.summary.bytes_read += pack.size;
                 }
                 Err(error) if !error.is_loss() => return Err(error),

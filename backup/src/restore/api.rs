@@ -38,20 +38,6 @@ impl Repository {
         self.alone(snapshot).read(&Meter::default(), |reader| reader.list(&reader.root()?, "", 1)).await
     }
 
-    /// Writes the content of one regular file.
-    ///
-    /// # Errors
-    /// If the file is missing or cannot be read, or if `output` fails.
-    pub async fn read_file(
-        &self,
-        snapshot: ContentId,
-        name: &str,
-        output: Box<dyn Write + Send>,
-        meter: &Meter,
-    ) -> Result<()> {
-        self.alone(snapshot).read_file(name, output, meter).await
-    }
-
     fn alone(&self, snapshot: ContentId) -> Replicas {
         Replicas::new(vec![(self.clone(), Some(snapshot))])
     }
@@ -101,7 +87,7 @@ impl Replicas {
         .await
     }
 
-    /// Like [`Repository::read_file`].
+    /// Writes the content of one regular file.
     ///
     /// # Errors
     /// If the file is missing or cannot be read, or if `output` fails.

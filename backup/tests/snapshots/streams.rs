@@ -73,7 +73,8 @@ async fn immutable_file_is_read_only_once() {
         let mut found = Vec::new();
         for file in bed.repository.files(id).await.unwrap() {
             let output = Box::new(File::create(bed.path("out")).unwrap());
-            bed.repository.read_file(id, &file.name, output, &Meter::default()).await.unwrap();
+            let replicas = Replicas::new(vec![(bed.repository.clone(), Some(id))]);
+            replicas.read_file(&file.name, output, &Meter::default()).await.unwrap();
             found.extend([file.name, fs::read_to_string(bed.path("out")).unwrap()]);
         }
         assert_eq!(found, ["blobs/a", "layer", "state", state]);
