@@ -276,14 +276,6 @@ pub(crate) fn from_octets(bytes: &[u8]) -> Option<IpAddr> {
     ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// Creates a request that looks up the route to the Internet. The request asks for the route to one
-/// address, to avoid reading the whole routing table. This address is reserved for documentation
-/// (RFC 5737). No machine has a special route for it, so the kernel answers with the default route.
-pub(crate) fn default_route() -> Message {
-    let attributes = Attributes::new().bytes(RTA_DST, &[192, 0, 2, 1]);
-    Message::new(RTM_GETROUTE, 0, &[AF_INET, 32, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0], &attributes)
-}
-
 /// Parses the body of a route message. Returns the index of the interface.
 pub(crate) fn parse_route(body: &[u8]) -> Option<u32> {
     number(attribute(body.get(12..)?, RTA_OIF)?)

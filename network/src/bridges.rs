@@ -33,7 +33,7 @@ pub(crate) struct FoundBridge {
 }
 
 /// The bridges of this node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Bridges {
     /// Name of the default network's bridge. The other bridges store this name in their alias text.
     main: String,
@@ -62,22 +62,7 @@ pub(crate) struct Bridges {
 
 impl Bridges {
     pub(crate) fn new(main: String, chosen_mtu: Option<u32>) -> Self {
-        Self {
-            main,
-            wanted: Vec::new(),
-            found: BTreeMap::new(),
-            failures: BTreeMap::new(),
-            refused: BTreeSet::new(),
-            removed: Vec::new(),
-            kernel: MachineLinks::default(),
-            listener: None,
-            needs_repair: true,
-            others: Vec::new(),
-            forwarding: ForwardingSwitch::default(),
-            outside_mtu: MTU_DEFAULT,
-            chosen_mtu,
-            overlay_mtus: BTreeMap::new(),
-        }
+        Self { main, needs_repair: true, outside_mtu: MTU_DEFAULT, chosen_mtu, ..Self::default() }
     }
 
     /// Replaces the desired bridges. The change takes effect at the next repair.
@@ -151,7 +136,7 @@ impl Bridges {
                 | RTMGRP_IPV4_ROUTE
                 | RTMGRP_IPV6_IFADDR
                 | RTMGRP_IPV6_ROUTE;
-            self.listener = Some(ChangeListener::open(groups).map_err(|source| NetworkError::Socket { source })?);
+            self.listener = Some(ChangeListener::open(groups).map_err(NetworkError::Socket)?);
         }
         let changed = self.listener.as_ref().map(ChangeListener::take).unwrap_or_default();
         let ChangedLinks { mut up, mut others, is_incomplete } = changed;

@@ -17,14 +17,15 @@ use ipnet::IpNet;
 
 use super::Protocol;
 use super::bridge::{FAMILY_IPV6, from_octets};
+use super::mesh::routing::family;
 use super::netlink::wire::AF_INET;
 use super::netlink::{Attributes, Message, attribute, netfilter_head};
+use super::nftables::{TCP, UDP};
 use super::ports::{PortBackend, PortKey};
 
-const NFNL_SUBSYS_CTNETLINK: u16 = 1;
-const IPCTNL_MSG_CT_GET: u16 = 1;
-const IPCTNL_MSG_CT_DELETE: u16 = 2;
-const CTA_TUPLE_ORIG: u16 = 1;
+pub(crate) const IPCTNL_MSG_CT_GET: u16 = 0x101;
+pub(crate) const IPCTNL_MSG_CT_DELETE: u16 = 0x102;
+pub(crate) const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
 const CTA_TUPLE_IP: u16 = 1;
@@ -36,8 +37,6 @@ const CTA_IP_V6_DST: u16 = 4;
 const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
-const TCP: u8 = 6;
-const UDP: u8 = 17;
 
 /// The status bits `IPS_SEEN_REPLY`, `IPS_SRC_NAT` and `IPS_DST_NAT`.
 const ANSWERED_OR_TRANSLATED: u32 = 0x32;
@@ -92,37 +91,44 @@ impl StaleConnections {
 }
 
 /// Protocol, addresses and ports of the packets in one direction of a connection.
-struct ConnectionTuple {
-    protocol: u8,
-    source: (IpAddr, u16),
-    destination: (IpAddr, u16),
+pub(crate) struct ConnectionTuple {
+    pub(crate) protocol: u8,
+    pub(crate) has_ports: bool,
+    pub(crate) source: (IpAddr, u16),
+    pub(crate) destination: (IpAddr, u16),
 }
 
 /// Creates a request that lists all connections of an address family.
 pub(crate) fn list(family: u8) -> Message {
-    Message::new((NFNL_SUBSYS_CTNETLINK << 8) | IPCTNL_MSG_CT_GET, 0, &netfilter_head(0), &Attributes::new())
-        .with_family(family)
+    Message::new(IPCTNL_MSG_CT_GET, 0, &netfilter_head(0), &Attributes::new()).with_family(family)
 }
 
 /// Returns a request that deletes the connection in the message `body`, or `None` if the connection
 /// is not stale.
 pub(crate) fn delete_if_stale(body: &[u8], stale: &StaleConnections) -> Option<Message> {
-    let list = body.get(4..)?;
-    let original = attribute(list, CTA_TUPLE_ORIG)?;
-    let (call, answer) = (tuple(original)?, tuple(attribute(list, CTA_TUPLE_REPLY)?)?);
-    let status = attribute(list, CTA_STATUS).and_then(<[u8]>::first_chunk).map(|bytes| u32::from_be_bytes(*bytes));
+    let (call, answer) = tuples(body)?;
     let missed_rules = [TCP, UDP].contains(&call.protocol)
-        && status.is_some_and(|status| status & ANSWERED_OR_TRANSLATED == 0)
+        && status(body).is_some_and(|status| status & ANSWERED_OR_TRANSLATED == 0)
         && stale.repaired_subnets.iter().any(|subnet| subnet.contains(&call.source.0));
     let is_direct = (answer.source, answer.destination) == (call.destination, call.source)
         && [call.source.0, call.destination.0].iter().all(|address| stale.containers.contains(address));
     let found = missed_rules || is_direct || (call.protocol == UDP && stale.contains_connection(&call, &answer));
-    let kind = (NFNL_SUBSYS_CTNETLINK << 8) | IPCTNL_MSG_CT_DELETE;
-    let family = if call.source.0.is_ipv4() { AF_INET } else { FAMILY_IPV6 };
+    let original = attribute(body.get(4..)?, CTA_TUPLE_ORIG)?;
     found.then(|| {
-        Message::new(kind, 0, &netfilter_head(0), &Attributes::new().nest(CTA_TUPLE_ORIG, &nested(original)))
-            .with_family(family)
+        let list = Attributes::new().nest(CTA_TUPLE_ORIG, &nested(original));
+        Message::new(IPCTNL_MSG_CT_DELETE, 0, &netfilter_head(0), &list).with_family(family(call.source.0))
     })
+}
+
+/// Returns the addresses and ports of a connection, for the original and for the reply direction.
+pub(crate) fn tuples(body: &[u8]) -> Option<(ConnectionTuple, ConnectionTuple)> {
+    let list = body.get(4..)?;
+    Some((tuple(attribute(list, CTA_TUPLE_ORIG)?)?, tuple(attribute(list, CTA_TUPLE_REPLY)?)?))
+}
+
+/// Returns the status bits of a connection.
+pub(crate) fn status(body: &[u8]) -> Option<u32> {
+    attribute(body.get(4..)?, CTA_STATUS)?.first_chunk().map(|bytes| u32::from_be_bytes(*bytes))
 }
 
 /// Copies the content of an attribute. To delete a connection, the kernel needs an exact copy of
@@ -139,6 +145,7 @@ fn tuple(list: &[u8]) -> Option<ConnectionTuple> {
     let port = |kind| attribute(proto, kind).and_then(<[u8]>::first_chunk).map_or(0, |b| u16::from_be_bytes(*b));
     Some(ConnectionTuple {
         protocol: *attribute(proto, CTA_PROTO_NUM)?.first()?,
+        has_ports: attribute(proto, CTA_PROTO_SRC_PORT).is_some(),
         source: (address(CTA_IP_V4_SRC, CTA_IP_V6_SRC)?, port(CTA_PROTO_SRC_PORT)),
         destination: (address(CTA_IP_V4_DST, CTA_IP_V6_DST)?, port(CTA_PROTO_DST_PORT)),
     })

@@ -48,11 +48,7 @@ pub enum NetworkError {
     NoIpv6,
     /// The interfaces, addresses or routes of the machine could not be read.
     #[error("read the network interfaces of this machine")]
-    ReadLinks {
-        /// The error of the kernel.
-        #[source]
-        source: io::Error,
-    },
+    ReadLinks(#[source] io::Error),
     /// Another process uses the port, or a container has published the port on other addresses.
     #[error(
         "publish port {}: a process of this machine already uses it, or a container publishes it on another address; \
@@ -100,18 +96,10 @@ pub enum NetworkError {
     },
     /// The thread that serves IPv6 connections could not be started.
     #[error("start the relay for IPv6 connections")]
-    Relay {
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
+    Relay(#[source] io::Error),
     /// A netlink socket could not be opened.
     #[error("open a netlink socket")]
-    Socket {
-        /// The error of the kernel.
-        #[source]
-        source: io::Error,
-    },
+    Socket(#[source] io::Error),
     /// The name of our bridge is already used by an interface of another program.
     #[error("create bridge {bridge}: another interface has that name; rename it or configure another name")]
     NameTaken {
@@ -180,11 +168,7 @@ pub enum NetworkError {
     },
     /// Stale connections could not be deleted.
     #[error("delete stale connections of published UDP ports")]
-    Conntrack {
-        /// The error of the kernel.
-        #[source]
-        source: io::Error,
-    },
+    Conntrack(#[source] io::Error),
 }
 
 /// Returns the name of the protocol, for example `tcp` as in `8080/tcp`.

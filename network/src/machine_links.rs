@@ -1,10 +1,11 @@
 //! Reads and changes the interfaces, addresses and routes in the namespace of the daemon.
 
 use std::io;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::ipv6::{IPV6_MTU_MIN, is_routable};
 use crate::link::Link;
+use crate::mesh::routing;
 use crate::netlink::Message;
 use crate::netlink_socket::{Socket, explained};
 use crate::sys::Family;
@@ -25,12 +26,12 @@ impl MachineLinks {
     /// Returns the interface called `name`.
     pub(crate) fn get(&mut self, name: &str) -> Result<Option<Link>, NetworkError> {
         let found = self.socket().and_then(|socket| socket.get(&link::get(name), link::parse));
-        found.map_err(|source| NetworkError::ReadLinks { source })
+        found.map_err(NetworkError::ReadLinks)
     }
 
     pub(crate) fn list<T>(&mut self, message: &Message, parse: fn(&[u8]) -> Option<T>) -> Result<Vec<T>, NetworkError> {
         let found = self.socket().and_then(|socket| socket.list(message, parse));
-        found.map_err(|source| NetworkError::ReadLinks { source })
+        found.map_err(NetworkError::ReadLinks)
     }
 
     /// Sends a request that changes a bridge. `action` describes the request in error messages.
@@ -47,7 +48,7 @@ impl MachineLinks {
             let IpAddr::V6(address) = address else { continue };
             if is_routable(address) {
                 let link = self.socket().and_then(|socket| socket.get(&link::get_index(index), link::parse));
-                let link = link.map_err(|source| NetworkError::ReadLinks { source })?;
+                let link = link.map_err(NetworkError::ReadLinks)?;
                 found.extend(link.filter(|link| link.group != bridge::GROUP).map(|_| address));
             }
         }
@@ -61,7 +62,7 @@ impl MachineLinks {
     /// Returns the MTU of the route to the Internet, or `None` if there is no such route.
     pub(crate) fn mtu(&mut self) -> Option<u32> {
         let socket = self.socket().ok()?;
-        let index = socket.get(&bridge::default_route(), bridge::parse_route).ok()??;
+        let index = socket.get(&routing::default_route(Ipv4Addr::UNSPECIFIED.into()), bridge::parse_route).ok()??;
         socket.get(&link::get_index(index), link::parse).ok()?.map(|link| link.mtu)
     }
 }

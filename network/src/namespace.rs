@@ -31,8 +31,8 @@ pub(crate) struct ContainerNetns<'a> {
 impl<'a> ContainerNetns<'a> {
     /// Opens a socket in the namespace.
     pub(crate) fn enter(id: &'a ContainerId, netns: BorrowedFd<'a>) -> Result<Self, NetworkError> {
-        let socket = sys::in_namespace(netns, || sys::netlink(sys::Family::Route));
-        Ok(Self { id, netns, socket: Socket::from_fd(socket.map_err(failed("enter the network namespace", id))?) })
+        let socket = sys::in_namespace(netns, || Socket::open(sys::Family::Route));
+        Ok(Self { id, netns, socket: socket.map_err(failed("enter the network namespace", id))? })
     }
 
     /// Prepares the namespace for new interfaces, and enables its loopback interface.

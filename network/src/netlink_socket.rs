@@ -32,13 +32,7 @@ pub(crate) struct Socket {
 impl Socket {
     /// Opens a socket in the thread's network namespace.
     pub(crate) fn open(family: Family) -> io::Result<Self> {
-        Ok(Self::from_fd(sys::netlink(family)?))
-    }
-
-    /// Creates a [`Socket`] from the file descriptor of an open socket, which may belong to another
-    /// network namespace.
-    pub(crate) fn from_fd(fd: OwnedFd) -> Self {
-        Self { fd, sequence: 0, buffer: vec![0; DATAGRAM_MAX] }
+        Ok(Self { fd: sys::netlink(family)?, sequence: 0, buffer: vec![0; DATAGRAM_MAX] })
     }
 
     /// Sends a request and waits for its acknowledgement.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::BorrowedFd;
 
 use ipnet::{IpNet, Ipv4Net};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use skep_common::ContainerId;
 use skep_common::reach::{Reach, ReachTarget};
 
@@ -230,9 +230,16 @@ impl Network {
     /// # Errors
     /// If the kernel refuses a change.
     pub fn reconcile(&self) -> Result<(), NetworkError> {
+        self.state_with_nodes().reconcile()
+    }
+
+    /// Locks the state, and takes over the nodes that the leader has named since the last call.
+    fn state_with_nodes(&self) -> MutexGuard<'_, NetworkState> {
         let mut state = self.state.lock();
-        state.note_nodes(self.new_nodes.lock().take());
-        state.reconcile()
+        if let Some(nodes) = self.new_nodes.lock().take() {
+            state.table.set_closed_nodes(nodes);
+        }
+        state
     }
 
     /// Names the nodes that confined containers cannot reach. The next reconcile or confined container applies it.
@@ -245,9 +252,7 @@ impl Network {
     /// # Errors
     /// If the kernel refuses a change.
     pub fn set_private_ingress(&self, ports: BTreeSet<(Protocol, u16)>) -> Result<(), NetworkError> {
-        let mut state = self.state.lock();
-        state.note_nodes(self.new_nodes.lock().take());
-        state.set_private_ingress(ports)
+        self.state_with_nodes().set_private_ingress(ports)
     }
 
     /// Returns the TCP connections that confined containers have tried in vain in the last minutes.
@@ -265,20 +270,17 @@ impl Network {
             IpNet::new(it.address, it.prefix).is_ok_and(|network| network.contains(&address))
                 && it.port.is_none_or(|port| port == target.port())
         };
-        let mut state = self.state.lock();
-        state.note_nodes(self.new_nodes.lock().take());
+        let state = self.state_with_nodes();
         let is_own = std::net::UdpSocket::bind((address, 0)).is_ok();
         let is_container =
             state.endpoints.bridges().iter().flat_map(bridge::Bridge::addresses).any(|it| it.contains(&address));
-        reach.iter().any(opens) || !(is_own || is_container || state.closes(address))
+        reach.iter().any(opens) || !(is_own || is_container || state.table.closes(address))
     }
 
     /// Confines a container on the gateway network, until its release. Call this before its interfaces are
     /// attached or restored.
     pub fn confine(&self, id: &ContainerId, reach: Reach) {
-        let mut state = self.state.lock();
-        state.note_nodes(self.new_nodes.lock().take());
-        state.confined.insert(id.clone(), reach);
+        self.state_with_nodes().confined.insert(id.clone(), reach);
     }
 
     /// Adds the bridges, the tables and their repairs to a report. The report shows the state after

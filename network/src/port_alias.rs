@@ -105,7 +105,7 @@ impl AliasChain {
 
 /// Creates the chains of a port alias in this thread's network namespace. Skips the chains that
 /// already exist.
-pub(crate) fn add_port_alias(alias: PortAlias, chains: &[AliasChain]) -> io::Result<()> {
+pub(crate) fn add_port_alias(alias: PortAlias, chain: AliasChain) -> io::Result<()> {
     let mut socket = Socket::open(Family::Netfilter)?;
     let mut add = |chain: AliasChain, family, hook: ChainHook| {
         let (table, name) = (TableId::new(family, TABLE), chain.name());
@@ -122,10 +122,8 @@ pub(crate) fn add_port_alias(alias: PortAlias, chains: &[AliasChain]) -> io::Res
     }
     // In the family `netdev`, the chains see only the packets of the loopback interface, so other
     // packets are not slowed down. Without this family, the chains must see all outgoing packets.
-    chains.iter().try_for_each(|chain| {
-        match add(*chain, TableFamily::Netdev, ChainHook::new(INGRESS, LAST).on_device("lo")) {
-            Err(error) if is_unsupported(&error) => add(*chain, TableFamily::Ip, ChainHook::new(OUTPUT, LAST)),
-            other => other,
-        }
-    })
+    match add(chain, TableFamily::Netdev, ChainHook::new(INGRESS, LAST).on_device("lo")) {
+        Err(error) if is_unsupported(&error) => add(chain, TableFamily::Ip, ChainHook::new(OUTPUT, LAST)),
+        other => other,
+    }
 }

@@ -1,4 +1,4 @@
-//! Remembers the repairs of bridges, interfaces and tables, so that an operator can read them.
+//! Remembers the repairs of bridges, interfaces, tables and the mesh, so that an operator can read them.
 
 use std::collections::VecDeque;
 use std::time::SystemTime;

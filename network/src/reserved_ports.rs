@@ -46,7 +46,7 @@ impl ReservedPorts {
             });
         }
         if new.keys().any(|key| key.address.is_ipv6()) {
-            self.relay.start().map_err(|source| NetworkError::Relay { source })?;
+            self.relay.start().map_err(NetworkError::Relay)?;
         }
         self.by_key.extend(new);
         Ok(reserved)
@@ -186,11 +186,11 @@ fn open(key: PortKey, is_explicit: bool) -> Result<Reservation, NetworkError> {
 
 /// Returns whether the error means that the kernel does not support this protocol or address
 /// family.
-fn is_unsupported(error: &io::Error) -> bool {
+pub(crate) fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EAFNOSUPPORT | libc::EPROTONOSUPPORT | libc::ESOCKTNOSUPPORT))
 }
 
-fn reserve_error(key: PortKey, source: io::Error) -> NetworkError {
+pub(crate) fn reserve_error(key: PortKey, source: io::Error) -> NetworkError {
     let PortKey { protocol, port, address } = key;
     match source.kind() {
         io::ErrorKind::AddrInUse => NetworkError::PortInUse { address, port, protocol },

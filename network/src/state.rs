@@ -2,7 +2,7 @@
 //! the right order.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use skep_common::ContainerId;
 use skep_common::reach::Reach;
@@ -21,7 +21,7 @@ use crate::nftables::IpVersion;
 use crate::ports::{PortKey, Ports, Publication, port_keys};
 use crate::tables::Table;
 use crate::tables::anti_spoofing::PortAddress;
-use crate::tables::confined::{ClosedNodes, ConfinedMembers};
+use crate::tables::confined::ConfinedMembers;
 use crate::{Endpoint, GATEWAY_NETWORK, NetworkDriver, NetworkError, NetworkSpec, Protocol, kernel_settings};
 
 mod interfaces;
@@ -43,7 +43,7 @@ pub(crate) struct NetworkState {
     pub(crate) bridges: Bridges,
     pub(crate) links: Links,
     pub(crate) fast_path: FastPath,
-    table: Table,
+    pub(crate) table: Table,
     /// The error of the last repair of the tables.
     table_problem: Option<String>,
     /// Whether the bridges and the tables should exist.
@@ -73,8 +73,7 @@ impl NetworkState {
             bridges: Bridges::new(config.bridge_name.clone(), mtu),
             links: Links::default(),
             fast_path: FastPath::default(),
-            table: Table::new(config.nft_table.clone(), config.bridge_name.clone())
-                .with_gateway(config.gateway_network().bridge()),
+            table: Table::new(config.nft_table.clone(), config.bridge_name.clone(), config.gateway_network().bridge()),
             table_problem: None,
             repairs: RepairLog::default(),
             is_active: false,
@@ -313,11 +312,6 @@ impl NetworkState {
         deleted
     }
 
-    /// Takes over the nodes that the leader has named since the last call.
-    pub(crate) fn note_nodes(&mut self, nodes: Option<ClosedNodes>) {
-        nodes.into_iter().for_each(|nodes| self.table.set_closed_nodes(nodes));
-    }
-
     pub(crate) fn set_private_ingress(&mut self, ports: BTreeSet<(Protocol, u16)>) -> Result<(), NetworkError> {
         self.table.set_private_ingress(ports, &self.ports)
     }
@@ -328,10 +322,6 @@ impl NetworkState {
         self.late_refusals.retain(|refusal, _| refused.contains(refusal));
         let named = |it: &([u8; 6], SocketAddr)| Some((self.late_refusals.get(it).or(owner(it.0))?.clone(), it.1));
         refused.iter().filter_map(named).collect()
-    }
-
-    pub(crate) fn closes(&self, address: IpAddr) -> bool {
-        self.table.closes(address)
     }
 
     pub(crate) fn remove_all(&mut self) -> Result<(), NetworkError> {

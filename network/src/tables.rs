@@ -130,14 +130,11 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    pub(crate) fn new(name: String, main_bridge: String) -> Self {
-        Self { name, firewalld: Firewalld::new(main_bridge.clone()), main_bridge, ..Self::default() }
-    }
-
-    /// Sets the bridge through which confined containers leave their overlays.
-    pub(crate) fn with_gateway(mut self, bridge: String) -> Self {
-        self.confined.bridge = bridge;
-        self
+    /// `gateway_bridge` is the bridge through which confined containers leave their overlays.
+    pub(crate) fn new(name: String, main_bridge: String, gateway_bridge: String) -> Self {
+        let mut table = Self { name, firewalld: Firewalld::new(main_bridge.clone()), main_bridge, ..Self::default() };
+        table.confined.bridge = gateway_bridge;
+        table
     }
 
     /// Replaces the bridges. The change takes effect at the next repair.
@@ -268,11 +265,11 @@ impl Table {
         for family in stale.families() {
             let list = conntrack::list(*family);
             let found = self.socket().and_then(|s| s.list(&list, |body| conntrack::delete_if_stale(body, stale)));
-            messages.extend(found.map_err(|source| NetworkError::Conntrack { source })?);
+            messages.extend(found.map_err(NetworkError::Conntrack)?);
         }
         for message in messages {
             match self.socket().and_then(|socket| socket.request(&message)) {
-                Err(source) if !is_missing(&source) => return Err(NetworkError::Conntrack { source }),
+                Err(source) if !is_missing(&source) => return Err(NetworkError::Conntrack(source)),
                 _ => {}
             }
         }

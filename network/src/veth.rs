@@ -6,15 +6,16 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use skep_common::ContainerId;
 
-use super::bridge::{FAMILY_IPV6, octets};
+use super::bridge::octets;
 use super::link::{self, Link};
 use super::mesh::entry::{self, EntryKey, EntryValue};
+use super::mesh::routing::family;
 use super::netlink::wire::{
-    AF_INET, AF_INET6, IFLA_ADDRESS, IFLA_AF_SPEC, IFLA_BRPORT_GROUP_FWD_MASK, IFLA_BRPORT_MODE, IFLA_GROUP,
-    IFLA_IFALIAS, IFLA_IFNAME, IFLA_INET6_ADDR_GEN_MODE, IFLA_INFO_DATA, IFLA_INFO_KIND, IFLA_INFO_SLAVE_DATA,
-    IFLA_INFO_SLAVE_KIND, IFLA_LINK, IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, IFLA_NET_NS_FD, IFLA_NUM_RX_QUEUES,
-    IFLA_NUM_TX_QUEUES, IN6_ADDR_GEN_MODE_NONE, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, RT_TABLE_MAIN, RTA_GATEWAY,
-    RTA_OIF, RTM_DELLINK, RTM_NEWLINK, RTM_NEWROUTE, RTN_UNICAST, RTPROT_BOOT, VETH_INFO_PEER,
+    AF_INET6, IFLA_ADDRESS, IFLA_AF_SPEC, IFLA_BRPORT_GROUP_FWD_MASK, IFLA_BRPORT_MODE, IFLA_GROUP, IFLA_IFALIAS,
+    IFLA_IFNAME, IFLA_INET6_ADDR_GEN_MODE, IFLA_INFO_DATA, IFLA_INFO_KIND, IFLA_INFO_SLAVE_DATA, IFLA_INFO_SLAVE_KIND,
+    IFLA_LINK, IFLA_LINKINFO, IFLA_MASTER, IFLA_MTU, IFLA_NET_NS_FD, IFLA_NUM_RX_QUEUES, IFLA_NUM_TX_QUEUES,
+    IN6_ADDR_GEN_MODE_NONE, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, RT_TABLE_MAIN, RTA_GATEWAY, RTA_OIF, RTM_DELLINK,
+    RTM_NEWLINK, RTM_NEWROUTE, RTN_UNICAST, RTPROT_BOOT, VETH_INFO_PEER,
 };
 use super::netlink::{Attributes, Message};
 use super::{Endpoint, MacvlanMode, NetworkDriver};
@@ -152,8 +153,7 @@ pub(crate) fn add_forwarding_entry(index: u32, hardware: [u8; 6]) -> Message {
 
 /// Returns the request that adds or replaces a default route of the container.
 pub(crate) fn default_route(gateway: IpAddr, index: u32) -> Message {
-    let family = if gateway.is_ipv4() { AF_INET } else { FAMILY_IPV6 };
-    let head = [family, 0, 0, 0, RT_TABLE_MAIN, RTPROT_BOOT, 0, RTN_UNICAST, 0, 0, 0, 0];
+    let head = [family(gateway), 0, 0, 0, RT_TABLE_MAIN, RTPROT_BOOT, 0, RTN_UNICAST, 0, 0, 0, 0];
     let attributes = Attributes::new().bytes(RTA_GATEWAY, &octets(gateway)).u32(RTA_OIF, index);
     Message::new(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_REPLACE, &head, &attributes)
 }

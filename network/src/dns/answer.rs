@@ -52,8 +52,6 @@ pub enum Resolution {
     Answer {
         /// The encoded message.
         message: Vec<u8>,
-        /// The addresses that the message announces.
-        addresses: Vec<IpAddr>,
     },
     /// The server forwards the query to an upstream server.
     Forward,
@@ -75,7 +73,7 @@ pub fn resolve(
     if message.len() < HEADER_BYTES || message[2] & IS_ANSWER != 0 {
         return Resolution::Ignore;
     }
-    let refuse = |code| Resolution::Answer { message: error_answer(message, code), addresses: Vec::new() };
+    let refuse = |code| Resolution::Answer { message: error_answer(message, code) };
     let counts = [4, 6, 8, 10].map(|at: usize| u16::from_be_bytes([message[at], message[at + 1]]));
     if counts.iter().any(|count| *count > SECTION_ENTRIES_MAX) {
         return refuse(ErrorCode::Format);
@@ -93,9 +91,8 @@ pub fn resolve(
         Some(address) => records.name(networks, address).map(|name| name_data(&name, question.qtype)),
         None => records.addresses(networks, &name).map(|found| address_data(found, question.qtype, rotation)),
     };
-    let addresses = data.iter().flatten().filter_map(data_address).collect();
     match data.map(|data| encode(&query, data, transport)) {
-        Some(Ok(message)) => Resolution::Answer { message, addresses },
+        Some(Ok(message)) => Resolution::Answer { message },
         Some(Err(_)) => refuse(ErrorCode::ServerFailure),
         None => Resolution::Forward,
     }
@@ -147,14 +144,6 @@ fn address_data(mut addresses: Vec<IpAddr>, wanted: QTYPE, rotation: usize) -> V
         IpAddr::V6(address) => RData::AAAA(address.into()),
     });
     data.collect()
-}
-
-fn data_address(data: &RData<'_>) -> Option<IpAddr> {
-    match data {
-        RData::A(record) => Some(Ipv4Addr::from_bits(record.address).into()),
-        RData::AAAA(record) => Some(Ipv6Addr::from_bits(record.address).into()),
-        _ => None,
-    }
 }
 
 /// Encodes the answer with as many records as the client can receive.
@@ -239,7 +228,7 @@ pub(super) mod tests {
 
     fn answer(message: &[u8], transport: QueryTransport, rotation: usize) -> Vec<u8> {
         match ask(message, transport, rotation) {
-            Resolution::Answer { message: answer, .. } => answer,
+            Resolution::Answer { message: answer } => answer,
             other => panic!("expected an answer, got {other:?}"),
         }
     }
@@ -311,7 +300,7 @@ pub(super) mod tests {
         #[test]
         fn random_messages_never_produce_a_malformed_answer(message in any_message()) {
             for (transport, limit) in [(QueryTransport::Udp, UDP_BYTES_MAX), (QueryTransport::Tcp, u16::MAX)] {
-                if let Resolution::Answer { message: answer, .. } = ask(&message, transport, 0) {
+                if let Resolution::Answer { message: answer } = ask(&message, transport, 0) {
                     prop_assert!(is_answer_to(&message, &answer) && answer.len() <= usize::from(limit));
                 }
             }
@@ -327,7 +316,7 @@ pub(super) mod tests {
                 let position = position % message.len();
                 message[position] = byte;
             }
-            if let Resolution::Answer { message: answer, .. } = ask(&message, QueryTransport::Udp, 0) {
+            if let Resolution::Answer { message: answer } = ask(&message, QueryTransport::Udp, 0) {
                 prop_assert!(is_answer_to(&message, &answer) && answer.len() <= usize::from(UDP_BYTES_MAX));
             }
         }

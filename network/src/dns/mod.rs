@@ -45,5 +45,6 @@ pub use resolv_conf::listed_servers;
 pub(crate) use resolv_conf::machine_name_servers;
 pub use scope::{NameScope, full_names_on, with_scopes};
 pub use server::{
-    DNS_ADDRESS, DnsError, DnsListener, DnsSockets, DnsView, NameServer, RecordKeeper, ServerParts, Upstreams,
+    DNS_ADDRESS, DnsError, DnsListener, DnsView, NameServer, RecordKeeper, ServerParts, Upstreams, open_sockets,
+    restore_alias,
 };

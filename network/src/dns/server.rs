@@ -17,11 +17,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-pub use self::sockets::DnsSockets;
+pub use self::sockets::{open_sockets, restore_alias};
 use self::upstream::{read_message, write_message};
 use super::answer::{ErrorCode, QueryTransport, Resolution, UDP_BYTES_MAX, error_answer, is_success, resolve};
 use super::records::{DnsNetwork, NameRecord, Records};
-use crate::mesh::MeshMember;
 
 /// The address of the name server in each container, as in Docker.
 pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -146,12 +145,6 @@ struct Resolver {
 }
 
 impl NameServer {
-    /// Creates a server without records.
-    #[must_use]
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Creates a server whose records go to the keeper.
     pub fn in_keeper(keeper: impl RecordKeeper + 'static) -> Self {
         Self { keeper: Some(Arc::new(keeper)), ..Self::default() }
@@ -181,20 +174,15 @@ impl NameServer {
     }
 
     /// Starts answering queries at [`DNS_ADDRESS`] in a network namespace. The namespace's loopback
-    /// interface must be up. `_member` has no effect.
+    /// interface must be up.
     ///
     /// # Errors
     /// If the sockets or their firewall rules cannot be created.
     ///
     /// # Panics
     /// If this function is called outside a tokio runtime.
-    pub fn serve(
-        &self,
-        net_namespace: BorrowedFd<'_>,
-        view: DnsView,
-        _member: Option<MeshMember>,
-    ) -> Result<DnsListener, DnsError> {
-        Ok(self.parts.listen(DnsSockets::descriptors(net_namespace, &view)?, view)?)
+    pub fn serve(&self, net_namespace: BorrowedFd<'_>, view: DnsView) -> Result<DnsListener, DnsError> {
+        Ok(self.parts.listen(open_sockets(net_namespace, &view)?, view)?)
     }
 }
 
@@ -205,7 +193,7 @@ impl ServerParts {
         Arc::new(Self { records, is_complete: watch::Sender::new(false), catch_up: Box::new(catch_up), shared_permits })
     }
 
-    /// Starts answering on the result of [`DnsSockets::descriptors`].
+    /// Starts answering on the result of [`open_sockets`].
     ///
     /// # Errors
     /// If tokio cannot register the sockets.
@@ -285,7 +273,7 @@ impl Resolver {
             Some(answer) = outside => return answer,
         };
         match self.resolve(query, transport) {
-            Resolution::Answer { message, .. } => message,
+            Resolution::Answer { message } => message,
             Resolution::Forward if is_loaded => self.forward(query, transport).await,
             Resolution::Forward | Resolution::Ignore => error_answer(query, ErrorCode::ServerFailure),
         }
@@ -308,7 +296,7 @@ async fn serve_udp(resolver: Arc<Resolver>, socket: Arc<UdpSocket>) {
         };
         while forwarded.try_join_next().is_some() {}
         let answer = match resolver.resolve(&query, QueryTransport::Udp) {
-            Resolution::Answer { message, .. } => message,
+            Resolution::Answer { message } => message,
             Resolution::Ignore => continue,
             Resolution::Forward if forwarded.len() >= FORWARDED_MAX => error_answer(&query, ErrorCode::ServerFailure),
             Resolution::Forward => {
@@ -352,7 +340,7 @@ async fn serve_connection(resolver: Arc<Resolver>, mut stream: TcpStream) -> io:
     loop {
         let query = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
         let answer = match resolver.resolve(&query, QueryTransport::Tcp) {
-            Resolution::Answer { message, .. } => message,
+            Resolution::Answer { message } => message,
             Resolution::Forward => resolver.answer_unknown(&query, QueryTransport::Tcp).await,
             Resolution::Ignore => return Ok(()),
         };

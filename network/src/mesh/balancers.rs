@@ -9,7 +9,6 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
-use parking_lot::RwLock;
 use skep_common::ContainerId;
 
 use super::flows::Flow;
@@ -18,9 +17,10 @@ use super::table::{KernelTable, WantedTable, delete_connections};
 use super::tables::balancer;
 use super::tables::layout::{LayoutCache, Set};
 use super::virtual_addresses::{Interfaces, UnsentChanges, VirtualAddresses};
-use super::{MeshError, MeshRepair, MeshReport, flows};
+use super::{MeshError, MeshReport, flows};
 use crate::netlink_socket::Socket;
 use crate::nftables::TableFamily;
+use crate::repair_log::RepairLog;
 use crate::sys::{Family, in_namespace};
 
 /// Maximum number of containers whose tables are updated at once. If more containers need an
@@ -44,29 +44,7 @@ pub(super) struct Balancers {
     waiting: VecDeque<ContainerId>,
     /// The last layout of a container's table. Most containers have the same layout.
     layout: LayoutCache<BTreeSet<Set>>,
-    repairs: VecDeque<MeshRepair>,
-}
-
-/// Lets a caller wait until one container has the changes that are sent in the background.
-#[derive(Clone, Debug)]
-pub struct MeshMember {
-    pub(super) balancers: Arc<RwLock<Balancers>>,
-    pub(super) id: ContainerId,
-}
-
-impl MeshMember {
-    /// Returns whether the container can use these addresses without [`Self::prepare`]. Never
-    /// blocks, and returns `false` if it would have to wait.
-    #[must_use]
-    pub fn is_prepared(&self, addresses: &[IpAddr]) -> bool {
-        addresses.is_empty() || self.balancers.try_read().is_some_and(|all| !all.wanted.is_behind(&self.id))
-    }
-
-    /// Sends the waiting changes of all virtual addresses to the container's table. Can block for
-    /// some milliseconds. The mesh logs a failure, and tries again later.
-    pub fn prepare(&self, _addresses: &[IpAddr]) {
-        self.balancers.write().update_member(&self.id);
-    }
+    repairs: RepairLog,
 }
 
 impl Balancers {
@@ -158,7 +136,7 @@ impl Balancers {
         self.wanted.remove_networks();
         self.is_complete = true;
         let result = self.run_pass(Depth::Nothing, Self::update_all);
-        (self.is_complete, self.repairs) = (false, VecDeque::new());
+        (self.is_complete, self.repairs) = (false, RepairLog::default());
         result
     }
 

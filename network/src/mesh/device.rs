@@ -3,7 +3,8 @@
 
 use std::net::IpAddr;
 
-use super::model::{MacAddress, SOURCE_PORTS, octets};
+use super::model::{MacAddress, SOURCE_PORTS};
+use crate::bridge::octets;
 use crate::link;
 use crate::link::Link;
 use crate::netlink::wire::{

@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::model::{MacAddress, OverlayEndpoint, address_from, octets};
+use super::model::{MacAddress, OverlayEndpoint};
 use super::routing::{AF_UNSPEC, family};
+use crate::bridge::{from_octets, octets};
 use crate::link;
 use crate::netlink::wire::{NLM_F_CREATE, NLM_F_REPLACE};
 use crate::netlink::{Attributes, Message, attribute, number};
@@ -91,7 +92,7 @@ pub(super) fn parse(body: &[u8]) -> Option<KernelEntry> {
     let (head, list) = body.split_at_checked(12)?;
     let state = u16::from_ne_bytes([head[8], head[9]]);
     let hardware = attribute(list, NDA_LLADDR).and_then(|bytes| MacAddress::try_from(bytes).ok());
-    let address = attribute(list, NDA_DST).and_then(address_from);
+    let address = attribute(list, NDA_DST).and_then(from_octets);
     let (key, value) = if head[0] != AF_BRIDGE {
         (EntryKey::Neighbour(address?), hardware.filter(|_| state & NUD_PERMANENT != 0).map(EntryValue::Hardware))
     } else if head[10] & NTF_SELF != 0 {

@@ -40,11 +40,7 @@ pub enum MeshError {
     },
     /// The file of the private key cannot be removed.
     #[error("remove the key for encrypted networks")]
-    Key {
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
+    Key(#[source] io::Error),
     /// A device cannot be set up, because it depends on another part that has failed.
     #[error("connect this machine to the others, because {missing} is not in place")]
     Dependency {
@@ -53,32 +49,16 @@ pub enum MeshError {
     },
     /// A netlink socket cannot be opened, or does not answer.
     #[error("read the state of the network from the kernel")]
-    Netlink {
-        /// The kernel's error.
-        #[source]
-        source: io::Error,
-    },
+    Netlink(#[source] io::Error),
     /// The thread that repairs the mesh cannot be started.
     #[error("start the thread that repairs the network")]
-    Thread {
-        /// The kernel's error.
-        #[source]
-        source: io::Error,
-    },
+    Thread(#[source] io::Error),
     /// The network namespace of a container cannot be kept open.
     #[error("open the network namespace of the container")]
-    Attach {
-        /// The kernel's error.
-        #[source]
-        source: io::Error,
-    },
+    Attach(#[source] io::Error),
     /// Test packets cannot be sent.
     #[error("send test packets to the other machines")]
-    Probe {
-        /// The kernel's error.
-        #[source]
-        source: io::Error,
-    },
+    Probe(#[source] io::Error),
     /// A port on this machine cannot be reserved, or a machine setting cannot be changed.
     #[error(transparent)]
     Machine(#[from] NetworkError),

@@ -12,32 +12,18 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::BorrowedFd;
 
-use super::model::address_from;
 use super::table::delete_connections;
+use crate::conntrack::{CTA_TUPLE_ORIG, IPCTNL_MSG_CT_DELETE, IPCTNL_MSG_CT_GET, status, tuples};
 use crate::netlink::wire::NLA_F_NESTED;
 use crate::netlink::{Attributes, Message, attribute};
 use crate::netlink_socket::Socket;
+use crate::nftables::{TCP, UDP};
 use crate::sys::{Family, in_namespace};
 
-const IPCTNL_MSG_CT_GET: u16 = 0x101;
-const IPCTNL_MSG_CT_DELETE: u16 = 0x102;
 const IPCTNL_MSG_CT_GET_STATS: u16 = 0x105;
-const CTA_TUPLE_ORIG: u16 = 1;
-const CTA_TUPLE_REPLY: u16 = 2;
-const CTA_STATUS: u16 = 3;
 const CTA_ZONE: u16 = 18;
-const CTA_TUPLE_IP: u16 = 1;
-const CTA_TUPLE_PROTO: u16 = 2;
-const CTA_PROTO_NUM: u16 = 1;
 const CTA_STATS_GLOBAL_ENTRIES: u16 = 1;
 const IPS_SEEN_REPLY: u32 = 2;
-const TCP: u8 = 6;
-const UDP: u8 = 17;
-
-/// The netlink attribute types for the source or the destination of a flow: IPv4 address, IPv6
-/// address and port.
-const SOURCE: [u16; 3] = [1, 3, 2];
-const DESTINATION: [u16; 3] = [2, 4, 3];
 
 /// A UDP flow, or a TCP connection without an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,11 +54,10 @@ pub(super) fn parse_count(body: &[u8]) -> Option<u32> {
 /// If the connection in `body` is a stale flow, returns the request that deletes the
 /// connection.
 pub(super) fn delete_if(body: &[u8], is_stale: impl Fn(Flow) -> bool) -> Option<Message> {
-    let (original, reply) = tuples(body)?;
-    let protocol = *attribute(attribute(original, CTA_TUPLE_PROTO)?, CTA_PROTO_NUM)?.first()?;
-    let status = u32::from_be_bytes(*attribute(body.get(4..)?, CTA_STATUS)?.first_chunk()?);
-    let is_flow = protocol == UDP || (protocol == TCP && status & IPS_SEEN_REPLY == 0);
-    let flow = Flow { called: side(original, DESTINATION)?, reached: side(reply, SOURCE)?, is_udp: protocol == UDP };
+    let ((call, answer), status) = (tuples(body)?, status(body)?);
+    let is_udp = call.protocol == UDP;
+    let is_flow = is_udp || (call.protocol == TCP && status & IPS_SEEN_REPLY == 0);
+    let flow = Flow { called: call.destination.into(), reached: answer.source.into(), is_udp };
     (is_flow && is_stale(flow)).then(|| delete(body))?
 }
 
@@ -87,19 +72,15 @@ pub fn forget_connections(
 ) -> io::Result<BTreeSet<(u16, SocketAddr)>> {
     let found = RefCell::new(BTreeSet::new());
     let deletion = |body: &[u8]| {
-        let (original, reply) = tuples(body)?;
-        side_address(reply, SOURCE).filter(|address| reached.contains(address))?;
-        found.borrow_mut().insert((side(original, SOURCE)?.port(), side(original, DESTINATION)?));
+        let (call, answer) = tuples(body)?;
+        if !call.has_ports || !reached.contains(&answer.source.0) {
+            return None;
+        }
+        found.borrow_mut().insert((call.source.1, SocketAddr::from(call.destination)));
         delete(body)
     };
     delete_connections(&mut in_namespace(netns, || Socket::open(Family::Netfilter))?, deletion)?;
     Ok(found.into_inner())
-}
-
-/// Returns the addresses and ports of a connection, for the original and for the reply direction.
-fn tuples(body: &[u8]) -> Option<(&[u8], &[u8])> {
-    let list = body.get(4..)?;
-    attribute(list, CTA_TUPLE_ORIG).zip(attribute(list, CTA_TUPLE_REPLY))
 }
 
 fn delete(body: &[u8]) -> Option<Message> {
@@ -107,14 +88,4 @@ fn delete(body: &[u8]) -> Option<Message> {
     let tuple = Attributes::new().bytes(CTA_TUPLE_ORIG | NLA_F_NESTED, attribute(list, CTA_TUPLE_ORIG)?);
     let zoned = attribute(list, CTA_ZONE).into_iter().fold(tuple, |tuple, zone| tuple.bytes(CTA_ZONE, zone));
     Some(Message::new(IPCTNL_MSG_CT_DELETE, 0, &[head[0], 0, 0, 0], &zoned))
-}
-
-fn side(tuple: &[u8], kinds: [u16; 3]) -> Option<SocketAddr> {
-    let ports = attribute(tuple, CTA_TUPLE_PROTO)?;
-    Some(SocketAddr::new(side_address(tuple, kinds)?, u16::from_be_bytes(*attribute(ports, kinds[2])?.first_chunk()?)))
-}
-
-fn side_address(tuple: &[u8], [ipv4, ipv6, _]: [u16; 3]) -> Option<IpAddr> {
-    let addresses = attribute(tuple, CTA_TUPLE_IP)?;
-    address_from(attribute(addresses, ipv4).or_else(|| attribute(addresses, ipv6))?)
 }

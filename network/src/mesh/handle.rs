@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 use skep_common::ContainerId;
 
-use super::balancers::{Balancers, MeshMember};
+use super::balancers::Balancers;
 use super::model::{Balancer, HostPort, IngressPort, LocalPeer, Overlay, OverlayEndpoint, Peer};
 use super::pass::Depth;
 use super::state::{MeshState, RETRY_CHECKS};
@@ -173,7 +173,7 @@ impl Mesh {
         if !state.is_complete {
             return Ok(());
         }
-        let started = self.start_thread().map_err(|source| MeshError::Thread { source });
+        let started = self.start_thread().map_err(MeshError::Thread);
         let updated = state.update(Depth::Nothing).and(started);
         drop(state);
         let mut balancers = self.0.balancers.write();
@@ -245,13 +245,13 @@ impl Mesh {
         let overlays = endpoints.iter().filter(|endpoint| endpoint.network().driver == NetworkDriver::Overlay);
         let interface = |endpoint: &Endpoint| (endpoint.network().id.clone(), endpoint.addresses().collect());
         let attached = self.0.balancers.write().attach(id, netns, overlays.map(interface).collect());
-        attached.map_err(|source| MeshError::Attach { source })
+        attached.map_err(MeshError::Attach)
     }
 
-    /// Returns a handle for the virtual addresses of one container.
+    /// Returns whether changes of virtual addresses still wait to be sent to a container.
     #[must_use]
-    pub fn member(&self, id: &ContainerId) -> MeshMember {
-        MeshMember { balancers: Arc::clone(&self.0.balancers), id: id.clone() }
+    pub fn is_behind(&self, id: &ContainerId) -> bool {
+        self.0.balancers.read().wanted.is_behind(id)
     }
 
     /// Forgets a container. Does nothing if the container is not attached.
@@ -287,7 +287,7 @@ impl Mesh {
             let other = scope.spawn(|| probe::measure(&mut encrypted));
             probe::measure(&mut clear).and(other.join().unwrap_or_else(|_| Err(io::ErrorKind::Other.into())))
         });
-        measured.map_err(|source| MeshError::Probe { source })?;
+        measured.map_err(MeshError::Probe)?;
         Ok(MeshReport { paths: clear.into_iter().chain(encrypted).map(|(path, _)| path).collect(), ..report })
     }
 

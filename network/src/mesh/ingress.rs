@@ -22,7 +22,7 @@ use super::underlay::Underlay;
 use super::vxlan::{LinkAccess, VxlanDevice};
 use super::{MeshError, MeshPart, routing};
 use crate::Network;
-use crate::bridge::GROUP;
+use crate::bridge::{self, GROUP};
 use crate::ipv6::IPV6_MTU_MIN;
 use crate::netlink_socket::Socket;
 use crate::nftables::{IpVersion, TableFamily};
@@ -263,7 +263,7 @@ impl Ingress {
         if ports.is_empty() {
             return Ok(());
         }
-        let own = socket.list(&routing::list_addresses(), routing::parse_address)?;
+        let own = socket.list(&bridge::list_all_addresses(), bridge::parse_any_address)?;
         self.main.0.delete_flows(|flow| {
             let called = flow.called;
             flow.is_udp

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 
 use boringtun::x25519::StaticSecret;
 use ring::rand::{SecureRandom, SystemRandom};
+use skep_common::disk::if_exists;
 
 /// The private key and its file.
 pub(super) struct KeyFile {
@@ -47,7 +48,6 @@ impl KeyFile {
 
     pub(super) fn remove(&mut self) -> io::Result<()> {
         self.key = None;
-        fs::remove_file(&self.path)
-            .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+        if_exists(fs::remove_file(&self.path)).map(drop)
     }
 }

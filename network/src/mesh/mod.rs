@@ -110,7 +110,6 @@ mod virtual_addresses;
 mod vxlan;
 mod wireguard;
 
-pub use balancers::MeshMember;
 pub use error::MeshError;
 pub use features::KernelFeatures;
 pub use flows::forget_connections;

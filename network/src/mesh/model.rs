@@ -210,19 +210,6 @@ pub(super) fn tunnel_peer(address: IpAddr) -> Option<u16> {
     u16::try_from(address.to_bits() ^ TUNNEL_NETWORK.to_bits()).ok()
 }
 
-/// Returns the bytes of an address in network order.
-pub(super) fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => address.octets().to_vec(),
-        IpAddr::V6(address) => address.octets().to_vec(),
-    }
-}
-
-/// Converts 4 or 16 bytes to an IP address.
-pub(super) fn address_from(bytes: &[u8]) -> Option<IpAddr> {
-    <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
-}
-
 /// Returns the number of bytes that VXLAN adds to each packet. The number depends on the IP version
 /// of the underlay `address`.
 pub(super) const fn vxlan_overhead(address: IpAddr) -> u32 {

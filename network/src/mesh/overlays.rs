@@ -80,7 +80,7 @@ impl Overlays {
             return Ok(());
         }
         let wanted: BTreeSet<&str> = self.by_id.values().map(|overlay| overlay.device.name()).collect();
-        for link in socket.list(&link::list(), link::parse).map_err(|source| MeshError::Netlink { source })? {
+        for link in socket.list(&link::list(), link::parse).map_err(MeshError::Netlink)? {
             if link.kind == VXLAN && names.is_overlay_device(&link.name) && !wanted.contains(link.name.as_str()) {
                 vxlan::delete(socket, link.index).map_err(|source| MeshError::Device { name: link.name, source })?;
             }

@@ -1,14 +1,8 @@
 //! Collects the errors and repairs during one update pass over the mesh.
 
-use std::collections::VecDeque;
-use std::time::SystemTime;
-
 use super::tables::listing::Tally;
-use super::{MeshError, MeshPart, MeshRepair};
-
-/// Maximum number of stored repairs. When the list is full, a new repair replaces the oldest
-/// repair.
-const REPAIRS_MAX: usize = 100;
+use super::{MeshError, MeshPart};
+use crate::repair_log::RepairLog;
 
 /// The state of one part after its last update.
 #[derive(Debug, Default)]
@@ -46,7 +40,7 @@ pub(super) struct Pass<'a> {
     /// Whether a part must be tried again later.
     pub(super) needs_retry: bool,
     pub(super) first_error: Option<MeshError>,
-    pub(super) repairs: &'a mut VecDeque<MeshRepair>,
+    pub(super) repairs: &'a mut RepairLog,
 }
 
 impl Pass<'_> {
@@ -71,10 +65,6 @@ impl Pass<'_> {
 
     /// Records that a part had to be repaired.
     pub(super) fn repaired(&mut self, part: &str, damage: String) {
-        tracing::warn!(part, damage, "repairing a part of the network");
-        if self.repairs.len() == REPAIRS_MAX {
-            self.repairs.pop_front();
-        }
-        self.repairs.push_back(MeshRepair { time: SystemTime::now(), part: part.to_owned(), damage });
+        self.repairs.add(part.to_owned(), &damage);
     }
 }

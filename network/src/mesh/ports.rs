@@ -2,7 +2,6 @@
 //! ports.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 
@@ -18,8 +17,9 @@ use super::tables::listing::Tally;
 use super::{MeshError, MeshPart};
 use crate::error::protocol_name;
 use crate::nftables::IpVersion;
-use crate::ports::PortBackend;
+use crate::ports::{PortBackend, PortKey};
 use crate::relay::{Relay, RelayedPort};
+use crate::reserved_ports::{is_unsupported, reserve_error};
 use crate::{NetworkError, Protocol, sys};
 
 /// The reservation of a port for one address family.
@@ -291,7 +291,7 @@ impl HeldPort {
                 *self = match open(id, address)? {
                     Some(socket) if !backends.is_empty() => {
                         let served = relay.start().and_then(|()| relay.serve(id.0, socket, backends));
-                        Self::Relayed(served.map_err(|source| NetworkError::Relay { source })?)
+                        Self::Relayed(served.map_err(NetworkError::Relay)?)
                     }
                     socket => {
                         // After the shutdown, a TCP socket stops listening but keeps its port. For
@@ -320,14 +320,9 @@ const fn ipv4_address(address: Option<IpAddr>) -> Option<Ipv4Addr> {
 
 /// Binds a socket. Returns `None` if the kernel does not support this protocol or address family.
 fn open((protocol, port): PortId, address: IpAddr) -> Result<Option<OwnedFd>, NetworkError> {
-    let source = match sys::reserve(protocol, SocketAddr::new(address, port)) {
-        Ok(socket) => return Ok(Some(socket)),
-        Err(error) => error,
-    };
-    match (source.kind(), source.raw_os_error()) {
-        (_, Some(libc::EAFNOSUPPORT | libc::EPROTONOSUPPORT | libc::ESOCKTNOSUPPORT)) => Ok(None),
-        (io::ErrorKind::AddrInUse, _) => Err(NetworkError::PortInUse { address, port, protocol }),
-        (io::ErrorKind::AddrNotAvailable, _) => Err(NetworkError::NoAddress { address, port, protocol }),
-        _ => Err(NetworkError::Reserve { address, port, protocol, source }),
+    match sys::reserve(protocol, SocketAddr::new(address, port)) {
+        Ok(socket) => Ok(Some(socket)),
+        Err(error) if is_unsupported(&error) => Ok(None),
+        Err(error) => Err(reserve_error(PortKey { protocol, port, address }, error)),
     }
 }

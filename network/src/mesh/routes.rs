@@ -8,6 +8,7 @@ use super::pass::{Depth, PartStatus, Pass};
 use super::tables::listing::Tally;
 use super::vxlan::LinkAccess;
 use super::{MeshError, MeshPart, routing};
+use crate::bridge;
 use crate::netlink_socket::{Socket, is_missing};
 use crate::nftables::IpVersion;
 
@@ -114,7 +115,7 @@ impl IngressRoutes {
     fn remove_old_addresses(&self, socket: &mut Socket, index: u32, local: LocalPeer) -> io::Result<()> {
         let own = routing::ingress_address(self.version, local);
         for (device, address, prefix_len) in
-            socket.list(&routing::list_addresses(), routing::parse_address_with_prefix)?
+            socket.list(&bridge::list_all_addresses(), routing::parse_address_with_prefix)?
         {
             if device == index && IpVersion::of(address) == self.version && (address, prefix_len) != own {
                 socket.request(&routing::delete_address(index, address, prefix_len))?;

@@ -3,17 +3,17 @@
 
 use std::net::IpAddr;
 
-use super::model::{ANSWER_HOP, ANSWER_MARK, LocalPeer, address_from, answer_hop_ipv6, ingress_ipv6, octets};
+use super::model::{ANSWER_HOP, ANSWER_MARK, LocalPeer, answer_hop_ipv6, ingress_ipv6};
+use crate::bridge::{FAMILY_IPV6, octets, parse_any_address};
 use crate::ipv6::{OWN_RANGE, PREFIX_LEN};
 use crate::netlink::wire::{
     AF_INET, IFA_ADDRESS, IFA_LOCAL, NLM_F_CREATE, NLM_F_EXCL, RT_TABLE_MAIN, RTA_DST, RTA_GATEWAY, RTA_OIF,
-    RTM_GETADDR, RTM_GETROUTE, RTM_NEWADDR, RTM_NEWROUTE, RTN_UNICAST, RTPROT_BOOT,
+    RTM_GETROUTE, RTM_NEWADDR, RTM_NEWROUTE, RTN_UNICAST, RTPROT_BOOT,
 };
-use crate::netlink::{Attributes, Message, attribute, number};
+use crate::netlink::{Attributes, Message};
 use crate::nftables::IpVersion;
 
 pub(super) const AF_UNSPEC: u8 = 0;
-const AF_INET6: u8 = 10;
 const RTM_DELADDR: u16 = 21;
 const RTM_NEWRULE: u16 = 32;
 const RTM_DELRULE: u16 = 33;
@@ -51,32 +51,20 @@ const RULE_PRIORITY: u32 = 99;
 const IF_MISSING: u16 = NLM_F_CREATE | NLM_F_EXCL;
 
 /// Returns the kernel's number for the family of an address.
-pub(super) const fn family(address: IpAddr) -> u8 {
-    if address.is_ipv4() { AF_INET } else { AF_INET6 }
+pub(crate) const fn family(address: IpAddr) -> u8 {
+    if address.is_ipv4() { AF_INET } else { FAMILY_IPV6 }
 }
 
-/// Returns the request that lists all IPv4 and IPv6 addresses.
-pub(super) fn list_addresses() -> Message {
-    Message::new(RTM_GETADDR, 0, &[0; 8], &Attributes::new())
-}
-
-/// Parses the body of an address message. Returns the index of the interface and the address.
-pub(super) fn parse_address(body: &[u8]) -> Option<(u32, IpAddr)> {
-    let (head, list) = body.split_at_checked(8)?;
-    let address = attribute(list, IFA_LOCAL).or_else(|| attribute(list, IFA_ADDRESS))?;
-    Some((number(&head[4..])?, address_from(address)?))
-}
-
-/// Like [`parse_address`], but also returns the prefix length.
+/// Like [`parse_any_address`], but also returns the prefix length.
 pub(crate) fn parse_address_with_prefix(body: &[u8]) -> Option<(u32, IpAddr, u8)> {
-    let (device, address) = parse_address(body)?;
+    let (device, address) = parse_any_address(body)?;
     Some((device, address, *body.get(1)?))
 }
 
 /// Returns the request that looks up the default route for the IP version of `like`. The request
 /// asks for the route to an address that is reserved for documentation (RFC 5737, RFC 3849),
 /// because normally only the default route matches such an address.
-pub(super) fn default_route(like: IpAddr) -> Message {
+pub(crate) fn default_route(like: IpAddr) -> Message {
     let (target, bits) = match like {
         IpAddr::V4(_) => (IpAddr::from([192, 0, 2, 1]), 32),
         IpAddr::V6(_) => (IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1]), 128),
@@ -104,7 +92,9 @@ fn address_request((kind, flags): (u16, u16), device: u32, address: IpAddr, pref
 /// Returns whether a notification is about an IPv6 route that is not a unicast route. The kernel
 /// adds such a route for each new interface.
 pub(super) fn is_automatic_route(kind: u16, body: &[u8]) -> bool {
-    [RTM_NEWROUTE, RTM_DELROUTE].contains(&kind) && body.first() == Some(&AF_INET6) && body.get(7) != Some(&RTN_UNICAST)
+    [RTM_NEWROUTE, RTM_DELROUTE].contains(&kind)
+        && body.first() == Some(&FAMILY_IPV6)
+        && body.get(7) != Some(&RTN_UNICAST)
 }
 
 /// Returns the address of this machine on the ingress device, and the prefix length.
@@ -164,7 +154,7 @@ pub(super) fn delete_rules(version: IpVersion, name: &str) -> Vec<Message> {
 ///    relay's replies, which the kernel routes before they are marked. The main table may have no
 ///    route to the client.
 fn rules(version: IpVersion, (kind, flags): (u16, u16), name: &str) -> Vec<(&'static str, Message)> {
-    let family = if version == IpVersion::V4 { AF_INET } else { AF_INET6 };
+    let family = if version == IpVersion::V4 { AF_INET } else { FAMILY_IPV6 };
     let rule = |place: u32, [source_len, target_len]: [u8; 2], table: u32, list: Attributes| {
         let head = [family, target_len, source_len, 0, 0, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
         Message::new(kind, flags, &head, &list.u32(FRA_TABLE, table).u32(FRA_PRIORITY, RULE_PRIORITY + place))

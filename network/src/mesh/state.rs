@@ -1,6 +1,6 @@
 //! Holds all parts of the mesh, and updates them in the right order.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,10 +18,11 @@ use super::tables::layout::LayoutCache;
 use super::tunnel::{Tunnel, TunnelSpec};
 use super::underlay::Underlay;
 use super::vxlan::LinkAccess;
-use super::{MeshError, MeshRepair, MeshReport, PeerPath};
+use super::{MeshError, MeshReport, PeerPath};
 use crate::Network;
 use crate::netlink_socket::Socket;
 use crate::nftables::TableFamily;
+use crate::repair_log::RepairLog;
 use crate::sys::Family;
 
 /// Placeholder settings for this machine, used until the caller sets the real values. No peer is
@@ -68,7 +69,7 @@ pub(super) struct MeshState {
     sockets: Option<(Socket, NotificationQueue)>,
     /// Names of changed links whose check was postponed until the next periodic check.
     postponed_links: BTreeSet<String>,
-    repairs: VecDeque<MeshRepair>,
+    repairs: RepairLog,
     needs_retry: bool,
     checks: u64,
 }
@@ -94,7 +95,7 @@ impl MeshState {
             uplinks: BTreeSet::new(),
             sockets: None,
             postponed_links: BTreeSet::new(),
-            repairs: VecDeque::new(),
+            repairs: RepairLog::default(),
             needs_retry: false,
             checks: 0,
         }
@@ -144,9 +145,9 @@ impl MeshState {
         (self.peers, self.addresses, self.guard.1) = Default::default();
         self.set_local(ALONE);
         let removed = self.tunnel.key.remove();
-        let result = self.update(Depth::Nothing).and(removed.map_err(|source| MeshError::Key { source }));
+        let result = self.update(Depth::Nothing).and(removed.map_err(MeshError::Key));
         (self.is_complete, self.sockets) = (false, None);
-        self.repairs.clear();
+        self.repairs = RepairLog::default();
         result
     }
 
@@ -193,8 +194,7 @@ impl MeshState {
     fn run_pass(&mut self, notices: &Notifications, depth: Depth) -> Result<(), MeshError> {
         (self.is_changed, self.needs_retry) = (false, true);
         let open = || Ok((Socket::open(Family::Route)?, NotificationQueue::open()?));
-        let (mut socket, queue) =
-            self.sockets.take().map_or_else(open, Ok).map_err(|source| MeshError::Netlink { source })?;
+        let (mut socket, queue) = self.sockets.take().map_or_else(open, Ok).map_err(MeshError::Netlink)?;
         let mut repairs = std::mem::take(&mut self.repairs);
         let mut pass = Pass { depth, needs_retry: false, first_error: None, repairs: &mut repairs };
         self.update_parts(&mut LinkAccess { socket: &mut socket, notices }, &mut pass);
@@ -263,7 +263,7 @@ impl MeshState {
         if self.underlay.as_ref().is_none_or(|known| is_suspect || access.notices.has_link(&known.interface)) {
             let read = Underlay::read(access.socket, self.local);
             let read = read.map(|new| self.underlay = Some(new.or_mtu_of(self.underlay.as_ref())));
-            pass.fail_if(read.map_err(|source| MeshError::Netlink { source }));
+            pass.fail_if(read.map_err(MeshError::Netlink));
         }
         self.underlay.clone().unwrap_or(Underlay::assumed(self.local))
     }

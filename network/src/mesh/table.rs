@@ -221,12 +221,12 @@ pub(super) fn delete_connections(socket: &mut Socket, deletion: impl Fn(&[u8]) -
 
 #[cfg(test)]
 mod tests {
-    use std::collections::VecDeque;
 
     use nix::sched::{CloneFlags, unshare};
 
     use super::*;
     use crate::mesh::tables::balancer;
+    use crate::repair_log::RepairLog;
 
     /// Installs a table, tries to delete it through another socket, and then updates the table
     /// twice. Returns whether the deletion succeeded, and how many repairs the updates made.
@@ -236,7 +236,7 @@ mod tests {
             eprintln!("SKIP: cannot create a network namespace: {error}");
             return None;
         }
-        let (mut content, mut repairs) = (TableContent::default(), VecDeque::new());
+        let (mut content, mut repairs) = (TableContent::default(), RepairLog::default());
         balancer::set(&mut content, [10, 0, 0, 2].into(), Some(&[[10, 0, 0, 3].into()]));
         let mut update = |table: &mut KernelTable, depth| {
             let mut pass = Pass { depth, needs_retry: false, first_error: None, repairs: &mut repairs };
@@ -254,7 +254,7 @@ mod tests {
         update(&mut table, Depth::Nothing);
         update(&mut table, Depth::Everything);
         assert_eq!(table.status.tally, Tally { wanted: 7, found: 7, foreign: 0 });
-        Some((is_deleted, repairs.len()))
+        Some((is_deleted, repairs.iter().count()))
     }
 
     #[test]

@@ -15,10 +15,10 @@ use super::user_tunnel::UserTunnel;
 use super::vxlan::{LinkAccess, delete};
 use super::wireguard::{WIREGUARD, WireguardDevice};
 use super::{MeshError, MeshPart, device, routing, wireguard};
-use crate::link;
 use crate::link::Link;
 use crate::netlink_socket::Socket;
 use crate::sys::Family;
+use crate::{bridge, link};
 
 /// The kernel's name for the type of TUN devices.
 const TUN: &str = "tun";
@@ -172,7 +172,7 @@ impl Tunnel {
         };
         // A device that was created before a daemon restart may still have an address that was
         // derived from an old peer number.
-        let addresses = socket.list(&routing::list_addresses(), routing::parse_address)?;
+        let addresses = socket.list(&bridge::list_all_addresses(), bridge::parse_any_address)?;
         let is_foreign = |(index, address): &(u32, _)| *index == link.index && *address != tunnel_address(spec.number);
         for (_, address) in addresses.into_iter().filter(is_foreign) {
             socket.request(&routing::delete_address(link.index, address, 64))?;

@@ -38,7 +38,7 @@ impl Underlay {
     /// Reads the properties of the interface that has the local address. If there is no such
     /// interface, uses the interface of the default route.
     pub(super) fn read(socket: &mut Socket, local: LocalPeer) -> io::Result<Self> {
-        let addresses = socket.list(&routing::list_addresses(), routing::parse_address)?;
+        let addresses = socket.list(&bridge::list_all_addresses(), bridge::parse_any_address)?;
         let own = addresses.iter().find(|(_, address)| *address == local.address).map(|(index, _)| *index);
         // The request fails if the machine has no default route.
         let default = socket.get(&routing::default_route(local.address), bridge::parse_route).unwrap_or_default();

@@ -3,8 +3,9 @@
 
 use std::net::SocketAddr;
 
-use super::model::{PublicKey, TunnelPeer, octets, tunnel_address};
+use super::model::{PublicKey, TunnelPeer, tunnel_address};
 use super::routing::family;
+use crate::bridge::octets;
 use crate::link;
 use crate::netlink::wire::{
     AF_INET6, IFLA_IFNAME, IFLA_INFO_KIND, IFLA_LINKINFO, NLM_F_CREATE, NLM_F_EXCL, RTM_NEWLINK,

@@ -27,7 +27,7 @@ use super::Table;
 use super::rule::Rule;
 use super::ruleset::Chains;
 use crate::NetworkError;
-use crate::bridge::octets;
+use crate::bridge::{from_octets, octets};
 use crate::fingerprint::fingerprint;
 use crate::netlink_socket::is_missing;
 use crate::nftables::IpVersion::{self, V4, V6};
@@ -123,8 +123,7 @@ fn refused(version: IpVersion) -> SetSpec {
 /// Reads a key of [`refused`]. Each part is padded to four bytes.
 fn refusal(key: &[u8]) -> Option<([u8; 6], SocketAddr)> {
     let (port, address) = (u16::from_be_bytes(*key.get(8..)?.first_chunk()?), key.get(12..)?);
-    let address = <[u8; 4]>::try_from(address).map(IpAddr::from).or(<[u8; 16]>::try_from(address).map(IpAddr::from));
-    Some((*key.first_chunk()?, (address.ok()?, port).into()))
+    Some((*key.first_chunk()?, (from_octets(address)?, port).into()))
 }
 
 pub(super) fn nodes(version: IpVersion) -> SetSpec {

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde_json::Value;
-use skep_network::dns::{DnsSockets, DnsView, NameRecord, RecordKeeper};
+use skep_network::dns::{DnsView, NameRecord, RecordKeeper, open_sockets, restore_alias};
 
 use super::state::{Descriptors, KeeperMessage, KeeperState, Pulse, SocketFileId};
 use super::stream::{self, MessageReader};
@@ -167,12 +167,12 @@ impl Keeper {
         has_overlay: bool,
     ) -> io::Result<()> {
         let is_known = self.0.lock().state.listeners.contains_key(container);
-        let descriptors = if is_known { Descriptors::default() } else { DnsSockets::descriptors(netns, &view)?.into() };
+        let descriptors = if is_known { Descriptors::default() } else { open_sockets(netns, &view)?.into() };
         let mut link = self.0.lock();
         let is_inherited = link.inherited_listeners.remove(container);
         link.send_with(KeeperMessage::Listen { container: container.clone(), view, has_overlay }, descriptors);
         drop(link);
-        if is_inherited { DnsSockets::restore_alias(netns) } else { Ok(()) }
+        if is_inherited { restore_alias(netns) } else { Ok(()) }
     }
 
     pub(crate) fn close(&self, container: &ContainerId) {

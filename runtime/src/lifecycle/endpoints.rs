@@ -63,7 +63,7 @@ impl Runtime {
     /// Returns the DNS server for the containers of this node.
     #[must_use]
     pub fn names(&self) -> &NameServer {
-        self.container_names.server()
+        &self.container_names.server
     }
 
     /// Opens the network namespace of a created or running container.
@@ -237,7 +237,9 @@ impl EndpointChange<'_> {
     /// Updates the DNS names and the network services after the endpoints have changed.
     fn announce(&self) -> Result<(), RuntimeError> {
         let (container, connections) = (self.container, self.container.connections());
-        start_network_services(self.runtime, (&container.id, &container.record.spec), self.netns, &connections)?;
+        // Attach to the mesh first, because a virtual address must work before a name leads to it.
+        attach_to_mesh(self.runtime, &container.id, self.netns, &connections)?;
+        serve_names(self.runtime, (&container.id, &container.record.spec), self.netns, &connections)?;
         if container.status() == ContainerStatus::Running {
             self.runtime.container_names.publish(&container.id, &connections.endpoints);
         }
@@ -304,19 +306,6 @@ pub(crate) fn attach(
     attach_to_mesh(runtime, id, netns.as_fd(), connections)
 }
 
-/// Starts or updates two services for a container: the DNS listener in its network namespace, and
-/// its connection to the mesh (the network between machines).
-fn start_network_services(
-    runtime: &Runtime,
-    (id, spec): (&ContainerId, &ContainerSpec),
-    netns: BorrowedFd<'_>,
-    connections: &Connections,
-) -> Result<(), RuntimeError> {
-    // Attach to the mesh first, because a virtual address must work before a name leads to it.
-    attach_to_mesh(runtime, id, netns, connections)?;
-    serve_names(runtime, (id, spec), netns, connections)
-}
-
 fn attach_to_mesh(
     runtime: &Runtime,
     id: &ContainerId,
@@ -340,7 +329,8 @@ fn serve_names(
     served.map_err(|source| RuntimeError::NameServer { id: id.clone(), source })
 }
 
-/// Stops the services that [`start_network_services`] has started, and removes the DNS names of the container.
+/// Stops two services of a container: the DNS listener in its network namespace, and its connection
+/// to the mesh (the network between machines). Also removes the DNS names of the container.
 pub(crate) fn stop_network_services(runtime: &Runtime, id: &ContainerId) {
     runtime.container_names.remove(id);
     runtime.backend.mesh().into_iter().for_each(|mesh| mesh.detach(id));

@@ -17,15 +17,15 @@ use crate::container::{ContainerId, ContainerSpec};
 use crate::keeper::Keeper;
 
 /// The DNS names of this node's containers.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct ContainerNames {
-    server: NameServer,
+    pub(super) server: NameServer,
     pub(super) keeper: Option<Keeper>,
     listeners: Mutex<BTreeMap<ContainerId, DnsListener>>,
     published: Mutex<PublishedNames>,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct PublishedNames {
     /// The endpoints of running containers that have names or links.
     endpoints: BTreeMap<ContainerId, Vec<Endpoint>>,
@@ -38,19 +38,9 @@ struct PublishedNames {
 /// The id of a network, and a name on this network.
 type NetworkName = (String, String);
 
-impl std::fmt::Debug for ContainerNames {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ContainerNames").finish_non_exhaustive()
-    }
-}
-
 impl ContainerNames {
     pub(crate) fn new(keeper: Option<Keeper>) -> Self {
         Self { server: keeper.clone().map(NameServer::in_keeper).unwrap_or_default(), keeper, ..Self::default() }
-    }
-
-    pub(crate) fn server(&self) -> &NameServer {
-        &self.server
     }
 
     /// Starts answering a container's DNS queries. The container can resolve only the names on the
@@ -70,7 +60,7 @@ impl ContainerNames {
             listener.set_view(view);
             return Ok(());
         }
-        let listener = self.server.serve(netns, view, None)?;
+        let listener = self.server.serve(netns, view)?;
         self.listeners.lock().insert(id.clone(), listener);
         Ok(())
     }

@@ -42,9 +42,9 @@ async fn next_datagram(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
 }
 
 fn serve(namespace: &File, upstreams: Upstreams) -> DnsListener {
-    let server = NameServer::new();
+    let server = NameServer::default();
     server.set_records("front", "a", vec![record("web", &["10.0.0.2"])]);
-    server.serve(namespace.as_fd(), DnsView { networks: vec![network("front")], upstreams }, None).unwrap()
+    server.serve(namespace.as_fd(), DnsView { networks: vec![network("front")], upstreams }).unwrap()
 }
 
 #[tokio::test]
@@ -101,9 +101,9 @@ async fn answer_of_a_slow_upstream_server_counts_after_the_next_one_was_asked() 
 
 #[tokio::test]
 async fn flood_of_queries_from_one_container_does_not_block_other_containers() {
-    let (server, namespaces) = (NameServer::new(), [new_namespace(), new_namespace()]);
+    let (server, namespaces) = (NameServer::default(), [new_namespace(), new_namespace()]);
     let view = DnsView { networks: Vec::new(), upstreams: Upstreams::Servers(vec!["127.0.0.3".parse().unwrap()]) };
-    let [flooder, other] = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone(), None).unwrap());
+    let [flooder, other] = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone()).unwrap());
     let take_all = |it: &DnsListener| std::iter::from_fn(|| it.resolver.take_permit()).collect::<Vec<_>>();
     let (flood, reserve) = (take_all(&flooder), take_all(&other));
     assert_eq!((flood.len(), reserve.len()), (FORWARDED_RESERVED + FORWARDED_SHARED_MAX, FORWARDED_RESERVED));
@@ -123,7 +123,7 @@ async fn dns_query_to_a_stopped_daemon_is_dropped_or_refused_as_configured() {
         let view =
             DnsView { networks: Vec::from_iter(has_names.then(|| network("front"))), upstreams: Upstreams::None };
         // Close the sockets but keep the firewall rules, to simulate a stopped daemon.
-        let mut listener = NameServer::new().serve(namespace.as_fd(), view, None).unwrap();
+        let mut listener = NameServer::default().serve(namespace.as_fd(), view).unwrap();
         listener.tasks.shutdown().await;
         let client = in_namespace(namespace.as_fd(), || std::net::UdpSocket::bind("0.0.0.0:0")).unwrap();
         client.connect(SERVER).unwrap();
@@ -138,9 +138,9 @@ async fn dns_query_to_a_stopped_daemon_is_dropped_or_refused_as_configured() {
 
 #[tokio::test]
 async fn bad_upstream_server_does_not_affect_other_containers() {
-    let (server, namespaces) = (NameServer::new(), [new_namespace(), new_namespace()]);
+    let (server, namespaces) = (NameServer::default(), [new_namespace(), new_namespace()]);
     let view = DnsView { networks: Vec::new(), upstreams: Upstreams::Servers(vec!["127.0.0.3".parse().unwrap()]) };
-    let _listeners = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone(), None).unwrap());
+    let _listeners = namespaces.each_ref().map(|it| server.serve(it.as_fd(), view.clone()).unwrap());
     let [silent, working] = namespaces.each_ref().map(|it| udp_socket(it, "127.0.0.3:53"));
     let [waiting, other] = namespaces.each_ref().map(|it| udp_socket(it, "0.0.0.0:0"));
 
@@ -164,10 +164,9 @@ async fn bad_upstream_server_does_not_affect_other_containers() {
 
 #[tokio::test]
 async fn name_is_not_denied_before_the_names_of_overlays_are_loaded() {
-    let (server, namespace) = (NameServer::new(), new_namespace());
+    let (server, namespace) = (NameServer::default(), new_namespace());
     let upstreams = Upstreams::Servers(vec!["127.0.0.3".parse().unwrap()]);
-    let listener =
-        server.serve(namespace.as_fd(), DnsView { networks: vec![network("front")], upstreams }, None).unwrap();
+    let listener = server.serve(namespace.as_fd(), DnsView { networks: vec![network("front")], upstreams }).unwrap();
     listener.set_has_overlay(true);
     let (upstream, client) = (udp_socket(&namespace, "127.0.0.3:53"), udp_socket(&namespace, "0.0.0.0:0"));
     // The response code 3 is NXDOMAIN.

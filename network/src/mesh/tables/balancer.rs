@@ -26,9 +26,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::super::model::octets;
 use super::content::TableContent;
 use super::layout::{Set, TableLayout};
+use crate::bridge::octets;
 use crate::nftables::{Chain, DSTNAT, IpVersion, OUTPUT, PacketField, destination, rule};
 
 /// Highest backend count for which the table keeps an unused rule. The table has one rule per

@@ -17,10 +17,10 @@
 
 use std::net::IpAddr;
 
-use super::super::model::{LocalPeer, SOURCE_PORTS, octets};
+use super::super::model::{LocalPeer, SOURCE_PORTS};
 use super::content::TableContent;
 use super::layout::{Set, TableLayout};
-use crate::bridge::GROUP;
+use crate::bridge::{GROUP, octets};
 use crate::nftables::{
     Chain, Compare, DESTINATION_PORT, FILTER, FORWARD, ICMPV6, INPUT, INPUT_GROUP, INPUT_NAME, IpVersion, OUTPUT,
     PREROUTING, PROTOCOL, PacketField, RAW, SOURCE_PORT, UDP, destination, rule, source,

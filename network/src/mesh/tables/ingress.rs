@@ -24,10 +24,11 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use ipnet::Ipv6Net;
 
-use super::super::model::{ANSWER_MARK, IngressPort, PortId, ingress_hardware, octets};
+use super::super::model::{ANSWER_MARK, IngressPort, PortId, ingress_hardware};
 use super::content::TableContent;
 use super::layout::{Set, TableLayout};
 use crate::Protocol;
+use crate::bridge::octets;
 use crate::error::protocol_name;
 use crate::nftables::{
     Chain, ChainHook, Compare, DESTINATION_HARDWARE, DESTINATION_PORT, DIRECTION, DSTNAT, EGRESS, Expressions, FILTER,

@@ -50,7 +50,7 @@ fn container_uses_a_virtual_address_for_the_first_time_without_a_mesh() {
     // So many containers get changed backends in the background, but new addresses at once.
     let mut containers: Vec<Container> = (11..=28).map(|host| alone.start(host)).collect();
     [2, 3].into_iter().for_each(|host| balance(&alone, host, &[12]));
-    assert!(containers.iter().all(|it| alone.mesh.member(&it.id).is_prepared(&overlay_addresses(3))));
+    assert!(containers.iter().all(|it| !alone.mesh.is_behind(&it.id)));
     containers.push(alone.start(29));
     alone.restart();
     for (host, container) in (11..).zip(&containers) {
