@@ -15,6 +15,8 @@ use crate::security::id_range::IdRange;
 use crate::security::modules::SecurityModules;
 use crate::shim::user_namespace;
 
+pub use sys::has_seccomp;
+
 /// The kinds of namespaces that each container gets, by their names in `/proc/self/ns`.
 const NAMESPACES: [&str; 6] = ["mnt", "pid", "net", "ipc", "uts", "cgroup"];
 
@@ -41,12 +43,6 @@ pub fn check_system_calls() -> Result<(), MissingSystemCalls> {
 #[must_use]
 pub fn missing_namespaces() -> Vec<&'static str> {
     NAMESPACES.into_iter().filter(|name| !Path::new("/proc/self/ns").join(name).exists()).collect()
-}
-
-/// Returns whether the kernel can filter system calls.
-#[must_use]
-pub fn has_seccomp() -> bool {
-    sys::has_seccomp()
 }
 
 /// Returns whether the kernel has overlayfs. The kernel loads its module if necessary.

@@ -42,17 +42,8 @@ pub fn freeze(version: Version, frozen: bool) -> Setting {
     }
 }
 
-/// Returns the name of the file that shows whether a group is suspended or will be suspended.
-#[must_use]
-pub(crate) fn freeze_request_file(version: Version) -> &'static str {
-    match version {
-        Version::V1 => "freezer.state",
-        Version::V2 => "cgroup.freeze",
-    }
-}
-
 /// Returns whether a freeze of the group was requested. `text` is the content of
-/// [`freeze_request_file`].
+/// the file that [`freeze`] sets.
 #[must_use]
 pub fn is_freeze_requested(text: &str) -> bool {
     ["FROZEN", "FREEZING", "1"].contains(&text.trim())

@@ -6,15 +6,9 @@ use std::path::PathBuf;
 /// A cgroup operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CgroupError {
-    /// The directory of a cgroup could not be created.
-    #[error("create the cgroup {}", dir.display())]
-    Create {
-        /// Directory of the cgroup.
-        dir: PathBuf,
-        /// The error of the kernel.
-        #[source]
-        source: io::Error,
-    },
+    /// A file or a directory of a cgroup or a hierarchy cannot be used.
+    #[error(transparent)]
+    File(#[from] skep_common::disk::FileError),
     /// The kernel refused a value.
     #[error("write {value} to {}", path.display())]
     Write {
@@ -22,15 +16,6 @@ pub enum CgroupError {
         path: PathBuf,
         /// The refused value.
         value: String,
-        /// The error of the kernel.
-        #[source]
-        source: io::Error,
-    },
-    /// A file could not be read or opened.
-    #[error("open {}", path.display())]
-    Open {
-        /// Path of the file.
-        path: PathBuf,
         /// The error of the kernel.
         #[source]
         source: io::Error,
@@ -61,15 +46,6 @@ pub enum CgroupError {
         /// Directory of the cgroup.
         dir: PathBuf,
     },
-    /// A hierarchy could not be mounted.
-    #[error("mount a cgroup hierarchy at {}", path.display())]
-    Mount {
-        /// The mount point.
-        path: PathBuf,
-        /// The error of the kernel.
-        #[source]
-        source: io::Error,
-    },
     /// No hierarchy can restrict access to devices.
     #[error(
         "restrict the access of containers to devices: no cgroup hierarchy for this is mounted; mount cgroup2 at \
@@ -78,27 +54,5 @@ pub enum CgroupError {
     NoDeviceControl,
     /// The kernel refused the eBPF program with the device rules.
     #[error("load the device rules into the kernel; with cgroup v2 this needs a kernel with CONFIG_CGROUP_BPF")]
-    LoadDeviceProgram {
-        /// The error of the kernel.
-        #[source]
-        source: io::Error,
-    },
-    /// The eBPF program with the device rules could not be attached to a cgroup.
-    #[error("attach the device rules to the cgroup {}", dir.display())]
-    AttachDeviceProgram {
-        /// Directory of the cgroup.
-        dir: PathBuf,
-        /// The error of the kernel.
-        #[source]
-        source: io::Error,
-    },
-    /// The directory of a cgroup could not be removed.
-    #[error("remove the cgroup {}", dir.display())]
-    Remove {
-        /// Directory of the cgroup.
-        dir: PathBuf,
-        /// The error of the last attempt.
-        #[source]
-        source: io::Error,
-    },
+    LoadDeviceProgram(#[source] io::Error),
 }

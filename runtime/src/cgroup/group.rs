@@ -40,12 +40,6 @@ impl Setting {
         Self::new(file, value, SettingNeed::Required)
     }
 
-    /// Creates a setting that is ignored if the kernel does not support it.
-    #[must_use]
-    pub(crate) fn if_supported(file: &str, value: impl ToString) -> Self {
-        Self::new(file, value, SettingNeed::IfSupported)
-    }
-
     /// Creates a setting whose errors are ignored.
     #[must_use]
     pub fn optional(file: &str, value: impl ToString) -> Self {

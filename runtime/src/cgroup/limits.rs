@@ -4,7 +4,7 @@
 //! written, because a failed earlier update may have left some limits changed. *Source:* the
 //! kernel's `admin-guide/cgroup-v1` and `admin-guide/cgroup-v2.rst`.
 
-use super::{ControlGroup, Setting, Version};
+use super::{ControlGroup, Setting, SettingNeed, Version};
 use crate::container::{BlockLimitKind, Resources};
 
 /// Length of a CPU period in microseconds. This is the default of the kernel and of Docker. Shorter
@@ -49,12 +49,11 @@ impl LimitSetting {
     }
 
     /// Marks the limit as optional: it is ignored if the kernel does not support it.
-    fn if_supported(self) -> Self {
-        if !self.is_limited {
-            return self;
+    fn if_supported(mut self) -> Self {
+        if self.is_limited {
+            self.setting.need = SettingNeed::IfSupported;
         }
-        let Setting { file, value, .. } = self.setting;
-        Self { is_limited: true, setting: Setting::if_supported(&file, value) }
+        self
     }
 }
 

@@ -38,7 +38,7 @@ const REMOVE_PAUSE: Duration = Duration::from_millis(5);
 /// Creates the directory of the group and writes its settings.
 ///
 /// # Errors
-/// [`CgroupError::Create`] or [`CgroupError::Write`]. After an error, the directory may already
+/// [`CgroupError::File`] or [`CgroupError::Write`]. After an error, the directory may already
 /// exist.
 pub fn create(group: &ControlGroup) -> Result<(), CgroupError> {
     create_dir(&group.dir)?;
@@ -48,10 +48,14 @@ pub fn create(group: &ControlGroup) -> Result<(), CgroupError> {
 fn create_dir(dir: &Path) -> Result<(), CgroupError> {
     match fs::create_dir(dir) {
         Err(source) if source.kind() != io::ErrorKind::AlreadyExists => {
-            Err(CgroupError::Create { dir: dir.to_owned(), source })
+            Err(file_error("create the cgroup", dir)(source))
         }
         _ => Ok(()),
     }
+}
+
+fn file_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> CgroupError + 'a {
+    skep_common::disk::file_error(action, path)
 }
 
 fn write(dir: &Path, setting: &Setting) -> Result<(), CgroupError> {
@@ -90,7 +94,7 @@ pub fn inodes(groups: &[ControlGroup]) -> Option<Vec<u64>> {
 
 fn ensure(group: &ControlGroup, mount: &Path) -> Result<(), CgroupError> {
     for (above, dir) in ancestors_below(mount, &group.dir) {
-        fs::create_dir_all(&dir).map_err(|source| CgroupError::Create { dir: dir.clone(), source })?;
+        fs::create_dir_all(&dir).map_err(file_error("create the cgroup", &dir))?;
         match group.version {
             // A controller is available in a group only if all its ancestors have enabled it.
             Version::V2 => enable_controllers(&above, &group.settings)?,
@@ -106,7 +110,7 @@ fn ensure(group: &ControlGroup, mount: &Path) -> Result<(), CgroupError> {
     // proof, because an earlier daemon may have been killed before it wrote the rules.
     if group.has("devices") {
         let path = group.dir.join(devices::LIST_FILE);
-        let list = fs::read_to_string(&path).map_err(|source| CgroupError::Open { path, source })?;
+        let list = fs::read_to_string(&path).map_err(file_error("open", &path))?;
         if devices::is_restricted(&list) {
             return Ok(());
         }
@@ -136,7 +140,7 @@ fn enable_controllers(group: &Path, settings: &[Setting]) -> Result<(), CgroupEr
     let is_root = !group.join("cgroup.type").exists();
     if !settings.is_empty() && !is_root && !members_of(group).is_empty() {
         let host_group = group.join(HOST_GROUP);
-        fs::create_dir_all(&host_group).map_err(|source| CgroupError::Create { dir: host_group.clone(), source })?;
+        fs::create_dir_all(&host_group).map_err(file_error("create the cgroup", &host_group))?;
         move_members(group, &host_group);
     }
     settings.iter().try_for_each(|setting| write(group, setting))
@@ -184,7 +188,7 @@ fn ancestors_below(mount: &Path, dir: &Path) -> Vec<(PathBuf, PathBuf)> {
 fn copy_cpuset(above: &Path, group: &Path) -> Result<(), CgroupError> {
     for file in controllers::CPUSET_FILES {
         let path = above.join(file);
-        let value = fs::read_to_string(&path).map_err(|source| CgroupError::Open { path, source })?;
+        let value = fs::read_to_string(&path).map_err(file_error("open", &path))?;
         write(group, &Setting::required(file, value.trim()))?;
     }
     Ok(())
@@ -194,10 +198,10 @@ fn copy_cpuset(above: &Path, group: &Path) -> Result<(), CgroupError> {
 /// Unlike a write to `cgroup.procs`, this takes no global kernel lock.
 ///
 /// # Errors
-/// [`CgroupError::Open`].
+/// [`CgroupError::File`].
 pub fn join_file(group: &ControlGroup) -> Result<File, CgroupError> {
     let path = group.dir.join("tasks");
-    OpenOptions::new().write(true).open(&path).map_err(|source| CgroupError::Open { path, source })
+    OpenOptions::new().write(true).open(&path).map_err(file_error("open", &path))
 }
 
 /// Returns whether the kernel killed a process because the container exceeded its memory limit.
@@ -249,13 +253,13 @@ fn members_of(dir: &Path) -> Vec<Pid> {
 /// Ignores missing groups.
 ///
 /// # Errors
-/// [`CgroupError::Remove`] if a group cannot be removed within two seconds. The function still
+/// [`CgroupError::File`] if a group cannot be removed within two seconds. The function still
 /// tries to remove the other groups.
 pub fn remove(groups: &[ControlGroup]) -> Result<(), CgroupError> {
     let mut result = Ok(());
     for group in groups {
         if let Err(source) = remove_tree(group) {
-            result = Err(CgroupError::Remove { dir: group.dir.clone(), source });
+            result = Err(file_error("remove the cgroup", &group.dir)(source));
         }
     }
     result

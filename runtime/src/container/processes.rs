@@ -12,34 +12,24 @@ const TICK_MS: u64 = 10;
 const BUILTIN_INTERFACES: [&str; 10] =
     ["lo", "tunl0", "gre0", "gretap0", "erspan0", "ip_vti0", "ip6_vti0", "sit0", "ip6tnl0", "ip6gre0"];
 
-/// Contents of the files in `/proc/PID` that describe a process.
-#[derive(Clone, Copy, Debug)]
-pub struct ProcessFiles<'a> {
-    /// Content of `stat`.
-    pub stat: &'a str,
-    /// Content of `status`.
-    pub status: &'a str,
-    /// Content of `cmdline`.
-    pub cmdline: &'a [u8],
-}
-
 /// Returns a description of process `pid`, or `None` if the process has ended. `boot_ms` is the
-/// boot time of the machine in Unix milliseconds.
+/// boot time of the machine in Unix milliseconds. The other arguments are the contents of the files
+/// with these names in `/proc/PID`.
 #[must_use]
-pub fn process(pid: u32, files: ProcessFiles<'_>, boot_ms: u64) -> Option<ProcessInfo> {
+pub fn process(pid: u32, stat: &str, status: &str, cmdline: &[u8], boot_ms: u64) -> Option<ProcessInfo> {
     // The name of the process is in parentheses, and may contain spaces and parentheses.
-    let (head, tail) = files.stat.rsplit_once(") ")?;
+    let (head, tail) = stat.rsplit_once(") ")?;
     let fields: Vec<&str> = tail.split(' ').collect();
     let number = |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok());
-    let status = |name| files.status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
-    let kilobytes = |name| status(name).split_whitespace().next().and_then(|n| n.parse::<u64>().ok()).unwrap_or(0);
-    let arguments = String::from_utf8_lossy(files.cmdline).trim_end_matches('\0').replace('\0', " ");
+    let value = |name| status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+    let kilobytes = |name| value(name).split_whitespace().next().and_then(|n| n.parse::<u64>().ok()).unwrap_or(0);
+    let arguments = String::from_utf8_lossy(cmdline).trim_end_matches('\0').replace('\0', " ");
     let name = head.split_once('(').map_or("", |(_, name)| name);
     Some(ProcessInfo {
         pid,
         parent: u32::try_from(number(1)?).ok()?,
         // The second number is the effective user id.
-        uid: status("Uid:").split_whitespace().nth(1).and_then(|uid| uid.parse().ok()).unwrap_or(0),
+        uid: value("Uid:").split_whitespace().nth(1).and_then(|uid| uid.parse().ok()).unwrap_or(0),
         terminal: terminal(number(4)?),
         state: (*fields.first()?).to_owned(),
         started_ms: boot_ms.saturating_add(number(19)?.saturating_mul(TICK_MS)),
@@ -106,7 +96,7 @@ mod tests {
 
     #[test]
     fn process_information_is_read_from_proc_files() {
-        let files = ProcessFiles { stat: STAT, status: STATUS, cmdline: b"sh\0-c\0sleep 1\0" };
+        let cmdline = b"sh\0-c\0sleep 1\0";
         let expected = ProcessInfo {
             pid: 42,
             parent: 7,
@@ -119,10 +109,10 @@ mod tests {
             resident_bytes: 409_600,
             command: "sh -c sleep 1".to_owned(),
         };
-        assert_eq!(process(42, files, 1_000_000), Some(expected));
-        let kernel = process(42, ProcessFiles { cmdline: b"", ..files }, 0).unwrap();
+        assert_eq!(process(42, STAT, STATUS, cmdline, 1_000_000), Some(expected));
+        let kernel = process(42, STAT, STATUS, b"", 0).unwrap();
         assert_eq!(kernel.command, "[a) b (c]");
-        assert_eq!(process(42, ProcessFiles { stat: "", ..files }, 0), None);
+        assert_eq!(process(42, "", STATUS, cmdline, 0), None);
     }
 
     #[test]

@@ -27,7 +27,8 @@ pub(super) fn missing_calls() -> Vec<&'static str> {
 }
 
 /// Returns whether the kernel has seccomp filters. Such a kernel tries to read the missing program.
-pub(super) fn has_seccomp() -> bool {
+#[must_use]
+pub fn has_seccomp() -> bool {
     error_of(libc::SYS_seccomp, [libc::SECCOMP_SET_MODE_FILTER.into(), 0, 0]) == Some(libc::EFAULT)
 }
 

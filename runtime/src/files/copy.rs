@@ -13,7 +13,7 @@ use super::walk::Walk;
 use crate::files::FilesError;
 use crate::files::hard_links::HardLinks;
 
-const CREATE_FILE: OFlags =
+pub(super) const CREATE_FILE: OFlags =
     OFlags::WRONLY.union(OFlags::CREATE).union(OFlags::EXCL).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// Copies the content and the attributes of the directory `source` to the empty directory `target`.

@@ -23,6 +23,7 @@ use skep_image::header::{MemberAttributes, MemberKind, TarMember};
 use skep_image::layer::compression::{Compression, peek};
 use skep_image::layer::tar_reader::{ContentError, MemberContent, TarReader};
 
+use super::copy::CREATE_FILE;
 use super::file::FileHandle;
 use super::resolve::open_in;
 use super::walk::shown;
@@ -47,9 +48,6 @@ const LIMITS: ArchiveLimits = ArchiveLimits {
 const REST_BYTES_MAX: u64 = 1 << 20;
 
 const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
-const CREATE_FILE: OFlags =
-    OFlags::WRONLY.union(OFlags::CREATE).union(OFlags::EXCL).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
-
 /// Mode of an implied directory. Such a directory appears in the path of an archive member, but is
 /// not itself a member. *Source:* Docker.
 const IMPLIED_DIRECTORY_MODE: u32 = 0o755;

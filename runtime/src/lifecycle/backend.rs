@@ -105,25 +105,15 @@ pub(crate) async fn reconcile_network(runtime: Weak<Runtime>) {
     loop {
         ticks.tick().await;
         let Some(runtime) = runtime.upgrade() else { return };
-        failing = reconcile_once(runtime, failing).await;
-    }
-}
-
-/// Repairs the node's network, and returns true if the repair failed. `failing` says whether the
-/// previous repair failed. If so, a new failure is not logged again.
-async fn reconcile_once(runtime: Arc<Runtime>, failing: bool) -> bool {
-    match blocking(move || endpoints::reconcile(&runtime)).await {
-        Ok(()) => {
-            if failing {
-                tracing::info!("the node's network works again");
+        let result = blocking(move || endpoints::reconcile(&runtime)).await;
+        // A failure is logged once, until a repair succeeds.
+        match &result {
+            Ok(()) if failing => tracing::info!("the node's network works again"),
+            Err(error) if !failing => {
+                tracing::warn!(%error, source = ?std::error::Error::source(error), "the node's network cannot be repaired");
             }
-            false
+            _ => {}
         }
-        Err(error) => {
-            if !failing {
-                tracing::warn!(%error, source = ?std::error::Error::source(&error), "the node's network cannot be repaired");
-            }
-            true
-        }
+        failing = result.is_err();
     }
 }

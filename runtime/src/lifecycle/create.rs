@@ -77,11 +77,11 @@ fn cgroup_parent(runtime: &Runtime, image: Option<&Image>) -> String {
 
 impl ContainerBuilder<'_> {
     fn build(&self, spec: ContainerSpec, image: Option<Image>) -> Result<Arc<Container>, RuntimeError> {
-        let hung = |error: io::Error| RuntimeError::Make { id: self.id.clone(), reason: error.to_string() };
+        let hung = |error: io::Error| RuntimeError::Make { reason: error.to_string() };
         check_sources(&spec.mounts, RESPONSE_TIME_MAX).map_err(hung)?;
         let image = image.map_or_else(|| self.runtime.backend.pin(&spec.image, self.id), Ok)?;
         if is_build_step(&image) {
-            self.runtime.limit_builds().map_err(|source| RuntimeError::Cgroup { source })?;
+            self.runtime.limit_builds()?;
         }
         let connections = endpoints::lease(self.runtime, self.id, &spec)?;
         let environment = Environment::new(self.runtime, self.id, &spec, &connections)?;
@@ -152,7 +152,7 @@ impl ContainerBuilder<'_> {
             stdin: spec.stdin,
             log: log_config::log_config(self.id, spec, image, &self.dirs.logs(spec))?,
             watchdog: spec.watchdog.map(|watchdog| self.watchdog_config(watchdog, spec, image)).transpose()?,
-            options: (options != ShimOptions::PLAIN).then(|| Box::new(options)),
+            options: (options != ShimOptions::default()).then(|| Box::new(options)),
         })
     }
 
@@ -266,7 +266,7 @@ impl ContainerBuilder<'_> {
                 }
                 ShimReply::Created => return attached,
                 ShimReply::Failed(failure) => {
-                    return Err(RuntimeError::Make { id: self.id.clone(), reason: failure.text });
+                    return Err(RuntimeError::Make { reason: failure.text });
                 }
                 ShimReply::Done | ShimReply::Running(_) | ShimReply::Ended(_) => {}
             }

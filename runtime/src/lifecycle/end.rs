@@ -126,7 +126,7 @@ pub(crate) fn erase(
     // Remove the cgroups first, because this kills processes that may use the other resources. If
     // one step fails, the remaining steps still run.
     let results = [
-        cgroup::remove(groups).map_err(|source| RuntimeError::Cgroup { source }),
+        cgroup::remove(groups).map_err(RuntimeError::Cgroup),
         runtime.backend.release(id),
         if json_log_dir::is_in_use(&dirs.data) { Ok(()) } else { discard_data(runtime, &dirs.data) },
         // Remove the run directory last. If the daemon crashes before that, the remaining directory

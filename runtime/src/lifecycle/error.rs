@@ -137,11 +137,7 @@ pub enum RuntimeError {
     },
     /// A cgroup operation failed.
     #[error("create or remove cgroups")]
-    Cgroup {
-        /// The cause.
-        #[source]
-        source: CgroupError,
-    },
+    Cgroup(#[from] CgroupError),
     /// A file or a directory cannot be used.
     #[error(transparent)]
     File(#[from] skep_common::disk::FileError),
@@ -166,8 +162,6 @@ pub enum RuntimeError {
     /// The shim could not create the container.
     #[error("{reason}")]
     Make {
-        /// Id of the container.
-        id: ContainerId,
         /// The failed step and the cause.
         reason: String,
     },

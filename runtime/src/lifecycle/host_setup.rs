@@ -108,11 +108,10 @@ impl Runtime {
         }
         let parents = cgroup::parents(&self.hierarchies, &self.config.cgroup_parent);
         if prepared.is_none() || cgroup::inodes(&parents) != *prepared {
-            cgroup::ensure_parent(&parents, &self.mounts()).map_err(|source| RuntimeError::Cgroup { source })?;
+            cgroup::ensure_parent(&parents, &self.mounts())?;
             for group in &parents {
                 let settings = cgroup::machine::limits(group, |file| read(group, file));
-                cgroup::create(&ControlGroup { settings, ..group.clone() })
-                    .map_err(|source| RuntimeError::Cgroup { source })?;
+                cgroup::create(&ControlGroup { settings, ..group.clone() })?;
             }
             *prepared = cgroup::inodes(&parents);
         }
@@ -124,10 +123,9 @@ impl Runtime {
     /// containers.
     fn load_device_rules(&self) -> Result<(), RuntimeError> {
         let parents = cgroup::parents(&self.hierarchies, &self.config.cgroup_parent);
-        let refused = |source| RuntimeError::Cgroup { source };
-        match cgroup::device_control(&parents).ok_or(CgroupError::NoDeviceControl).map_err(refused)? {
+        match cgroup::device_control(&parents).ok_or(CgroupError::NoDeviceControl)? {
             DeviceControl::Program(_) if self.device_program.get().is_none() => {
-                let _ = self.device_program.set(DeviceProgram::load().map_err(refused)?);
+                let _ = self.device_program.set(DeviceProgram::load()?);
             }
             _ => {}
         }
@@ -149,7 +147,7 @@ impl Runtime {
             }
             _ => Err(CgroupError::NoDeviceControl),
         };
-        restricted.map_err(|source| RuntimeError::Cgroup { source })
+        restricted.map_err(RuntimeError::Cgroup)
     }
 
     /// Creates the v1 parent group for containers with their own device rules.

@@ -44,7 +44,6 @@ impl Runtime {
             return Ok(None);
         };
         let range = self.choose_range(id, owner).ok_or_else(|| RuntimeError::Make {
-            id: id.clone(),
             reason: "find free user ids: /etc/subuid or /etc/subgid covers those from 1879048192 on; shorten it".into(),
         })?;
         let mut shifted = Vec::new();

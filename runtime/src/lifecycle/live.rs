@@ -1,19 +1,16 @@
 //! Public functions that act on a running container: connect to its streams, start exec programs,
 //! pause it, and change its limits.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use skep_common::task::blocking;
-use tokio::sync::mpsc;
 
 use super::runtime::Runtime;
-use super::{RuntimeError, log_stream, streams};
+use super::{RuntimeError, streams};
 use crate::container::{
     ContainerId, ExecSpec, ProcessInfo, ProgramStreams, ResourceUsage, Resources, RunningExec, StreamSelection,
     TerminalSize,
 };
-use crate::logs::{LogLine, LogQuery};
 
 impl Runtime {
     /// Connects a client to the standard streams of the container's program. A client that connects
@@ -101,15 +98,4 @@ impl Runtime {
         let container = self.registry.get(id)?;
         blocking(move || super::usage::processes(&container)).await
     }
-}
-
-/// Reads the log files in `dir` and sends their lines to the returned receiver, oldest first. If
-/// `query.follow` is set, also sends all new lines that are written until the future `ended`
-/// completes. Must be called on a tokio runtime.
-pub fn read_logs(
-    dir: PathBuf,
-    query: LogQuery,
-    ended: impl Future<Output = ()> + Send + 'static,
-) -> mpsc::Receiver<LogLine> {
-    log_stream::read_logs(dir, query, ended)
 }

@@ -31,8 +31,9 @@ pub(crate) fn logs(container: Arc<Container>, query: LogQuery) -> mpsc::Receiver
 
 /// Starts an async task that sends the log in `dir` to the returned receiver. If `query.follow` is
 /// set, the task runs until the future `ended` completes. Otherwise, it stops after the last
-/// existing line. Dropping the receiver also stops the task.
-pub(crate) fn read_logs(
+/// existing line. Dropping the receiver also stops the task. The lines arrive oldest first. Must be
+/// called on a tokio runtime.
+pub fn read_logs(
     dir: PathBuf,
     query: LogQuery,
     ended: impl Future<Output = ()> + Send + 'static,

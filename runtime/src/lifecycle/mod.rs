@@ -64,10 +64,8 @@ pub(crate) mod watch;
 pub use error::RuntimeError;
 pub use halt::{HaltTimes, halt};
 pub use hold::{Hold, HoldError};
-pub use live::read_logs;
+pub use log_stream::read_logs;
 pub use runtime::Runtime;
 pub use throttle::Throttle;
 
-pub use crate::security::sys::raise_open_files;
 pub use crate::shim::state::HALTED;
-pub use crate::shim::sys::set_terminal_size;

@@ -86,6 +86,6 @@ impl Runtime {
             None => Ok(()),
         };
         let removed = removed.and(cgroup::remove(&self.build_groups()));
-        removed.and(cgroup::remove_parent(&parents, &mounts)).map_err(|source| RuntimeError::Cgroup { source })
+        removed.and(cgroup::remove_parent(&parents, &mounts)).map_err(RuntimeError::Cgroup)
     }
 }

@@ -22,7 +22,7 @@ use crate::container::{
     RuntimeConfig, SecurityModules, default_hostname,
 };
 use crate::security::id_range::IdRange;
-use crate::shim::protocol::{ProcessId, ShimReply, ShimRequest, file};
+use crate::shim::protocol::{ProcessId, ShimReply, ShimRequest};
 use crate::shim::state::containers_dir;
 
 /// Data that a restarted daemon needs to adopt the container. It is written to a file when the
@@ -87,10 +87,6 @@ impl ContainerDirs {
     /// container, because programs find their container's id in the source of this mount.
     pub(crate) fn generated_files(&self) -> &Path {
         self.home.as_ref().filter(|home| home.file_name() == self.data.file_name()).unwrap_or(&self.data)
-    }
-
-    pub(crate) fn exit(&self) -> PathBuf {
-        self.run.join(file::EXIT)
     }
 }
 
@@ -224,17 +220,10 @@ impl Drop for Container {
     }
 }
 
-/// The state of a container id in the registry.
-#[derive(Debug)]
-enum RegistryEntry {
-    /// The container is being created.
-    Reserved,
-    Here(Arc<Container>),
-}
-
-/// All containers by id. The lock is held only to read or change an entry.
+/// All containers by id. The lock is held only to read or change an entry. An entry is `None`
+/// while its container is being created.
 #[derive(Debug, Default)]
-pub(crate) struct ContainerRegistry(Mutex<BTreeMap<ContainerId, RegistryEntry>>);
+pub(crate) struct ContainerRegistry(Mutex<BTreeMap<ContainerId, Option<Arc<Container>>>>);
 
 impl ContainerRegistry {
     pub(crate) fn reserve(&self, id: &ContainerId) -> Result<(), RuntimeError> {
@@ -242,12 +231,12 @@ impl ContainerRegistry {
         if all.contains_key(id) {
             return Err(RuntimeError::Exists { id: id.clone() });
         }
-        all.insert(id.clone(), RegistryEntry::Reserved);
+        all.insert(id.clone(), None);
         Ok(())
     }
 
     pub(crate) fn put(&self, container: Arc<Container>) {
-        self.0.lock().insert(container.id.clone(), RegistryEntry::Here(container));
+        self.0.lock().insert(container.id.clone(), Some(container));
     }
 
     pub(crate) fn forget(&self, id: &ContainerId) {
@@ -256,7 +245,7 @@ impl ContainerRegistry {
 
     pub(crate) fn get(&self, id: &ContainerId) -> Result<Arc<Container>, RuntimeError> {
         match self.0.lock().get(id) {
-            Some(RegistryEntry::Here(container)) => Ok(Arc::clone(container)),
+            Some(Some(container)) => Ok(Arc::clone(container)),
             _ => Err(RuntimeError::NotFound { id: id.clone() }),
         }
     }
@@ -273,10 +262,6 @@ impl ContainerRegistry {
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Container>> {
-        let here = |entry: &RegistryEntry| match entry {
-            RegistryEntry::Here(container) => Some(Arc::clone(container)),
-            RegistryEntry::Reserved => None,
-        };
-        self.0.lock().values().filter_map(here).collect()
+        self.0.lock().values().flatten().cloned().collect()
     }
 }

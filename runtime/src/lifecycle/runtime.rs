@@ -107,7 +107,7 @@ impl Runtime {
     }
 
     fn open_with(backend: Backend, config: RuntimeConfig, keeper: Option<Keeper>) -> Result<Arc<Self>, RuntimeError> {
-        let hierarchies = cgroup::mounted().map_err(|source| RuntimeError::Cgroup { source })?;
+        let hierarchies = cgroup::mounted()?;
         let boot = Path::new("/proc/sys/kernel/random/boot_id");
         let boot_id = fs::read_to_string(boot).map_err(create::file_error("read", boot))?.trim().to_owned();
         let fork_server = ForkServer::new(config.shim_command.clone(), open_shim_program(&config));

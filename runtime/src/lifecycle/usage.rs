@@ -11,7 +11,7 @@ use super::RuntimeError;
 use super::registry::Container;
 use super::runtime::Runtime;
 use crate::cgroup;
-use crate::container::processes::{self, ProcessFiles};
+use crate::container::processes;
 use crate::container::{ContainerStatus, MachineCpu, NetworkMode, ProcessInfo, ResourceUsage};
 use crate::shim::protocol::ProcessId;
 use crate::shim::state::{is_alive, now_ms};
@@ -93,7 +93,7 @@ fn read_process(pid: u32, command_bytes: usize, boot_ms: u64) -> Option<ProcessI
     let mut cmdline = Vec::new();
     let limit = u64::try_from(command_bytes).unwrap_or(u64::MAX);
     File::open(file("cmdline")).ok()?.take(limit).read_to_end(&mut cmdline).ok()?;
-    processes::process(pid, ProcessFiles { stat: &stat, status: &status, cmdline: &cmdline }, boot_ms)
+    processes::process(pid, &stat, &status, &cmdline, boot_ms)
 }
 
 /// Reads a text file in `/proc` or cgroupfs. `fs::read_to_string` would need more system calls,

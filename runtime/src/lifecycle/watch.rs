@@ -4,16 +4,16 @@ use std::fs;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Signal, pidfd_send_signal};
 
-use super::create::pid;
+use super::create::open_pidfd;
 use super::endpoints;
 use super::registry::Container;
 use super::runtime::Runtime;
 use crate::cgroup;
 use crate::container::ContainerExit;
-use crate::shim::protocol::ProcessId;
-use crate::shim::state::{is_alive, killed_exit, recorded_exit};
+use crate::shim::protocol::{ProcessId, file};
+use crate::shim::state::{killed_exit, recorded_exit};
 
 /// Starts a task that waits for the exit of the shim. The task holds only weak references, so that
 /// the runtime can be dropped while the task waits.
@@ -61,7 +61,7 @@ fn exit_of_killed_shim(container: &Container) -> ContainerExit {
     }
     cgroup::kill_all(&container.groups);
     let exit = killed_exit(cgroup::oom_killed(&container.groups));
-    let path = container.dirs.exit();
+    let path = container.dirs.run.join(file::EXIT);
     let text = serde_json::to_vec(&exit).expect("an exit can be written as JSON");
     if let Err(e) = fs::write(&path, text) {
         tracing::warn!(container.id = %container.id, error = %e, "the exit record cannot be written");
@@ -72,10 +72,7 @@ fn exit_of_killed_shim(container: &Container) -> ContainerExit {
 /// Kills a process, unless it has already ended. To guard against pid reuse, the process start time
 /// is checked after the pidfd is opened.
 pub(crate) fn kill_process(process: ProcessId) {
-    let pidfd = pid(process.pid).and_then(|p| pidfd_open(p, PidfdFlags::empty()).ok());
-    if let Some(pidfd) = pidfd
-        && is_alive(process)
-    {
+    if let Some(pidfd) = open_pidfd(process) {
         let _ = pidfd_send_signal(pidfd, Signal::KILL);
     }
 }

@@ -65,15 +65,18 @@ pub struct LogForwarder {
 }
 
 impl LogForwarder {
-    /// Creates a sender in the blocking mode. The connection to the receiver is opened when the
-    /// first line is sent. `pid` is the process id that appears in the messages.
+    /// Creates a sender. The connection to the receiver is opened when the first line is sent.
+    /// `pid` is the process id that appears in the messages.
+    ///
+    /// `buffer_bytes` selects the non-blocking mode. The sender is then never busy. It drops new
+    /// lines while the queued lines have this size.
     #[must_use]
-    pub fn new(config: ReceiverConfig, pid: u32) -> Self {
+    pub fn new(config: ReceiverConfig, pid: u32, buffer_bytes: Option<u64>) -> Self {
         Self {
             config,
             pid,
             zone: TimeZone::system(),
-            buffer_bytes: None,
+            buffer_bytes,
             socket: None,
             is_proven: false,
             failures: 0,
@@ -84,13 +87,6 @@ impl LogForwarder {
             stalled_since: None,
             absent_until: None,
         }
-    }
-
-    /// Selects the non-blocking mode if `bytes` is set. The sender is then never busy. It drops new
-    /// lines while the queued lines have this size.
-    #[must_use]
-    pub fn with_buffer(self, bytes: Option<u64>) -> Self {
-        Self { buffer_bytes: bytes, ..self }
     }
 
     /// Returns whether the shim must stop reading output, which applies backpressure to the program.
@@ -303,7 +299,7 @@ mod tests {
     fn receiver(server: SyslogServer) -> LogForwarder {
         let (tag, hostname) = ("tag".to_owned(), "host".to_owned());
         let config = SyslogConfig { server, facility: 3, format: SyslogFormat::Local, tag, hostname };
-        LogForwarder::new(ReceiverConfig::Syslog(config), 7)
+        LogForwarder::new(ReceiverConfig::Syslog(config), 7, None)
     }
 
     fn records(texts: &[&str]) -> Vec<u8> {
@@ -370,7 +366,7 @@ mod tests {
     /// Returns a sender whose server has not read its last lines, the server, and these lines.
     fn stalled(dir: &Path, buffer_bytes: Option<u64>) -> (LogForwarder, UnixDatagram, Vec<String>) {
         let server = UnixDatagram::bind(dir.join("log")).unwrap();
-        let mut sender = receiver(SyslogServer::Unix(vec![dir.join("log")])).with_buffer(buffer_bytes);
+        let mut sender = LogForwarder { buffer_bytes, ..receiver(SyslogServer::Unix(vec![dir.join("log")])) };
         let texts: Vec<String> = (0..5_000).map(|number| format!("{number:0100}")).collect();
         sender.push(&records(&texts.iter().map(String::as_str).collect::<Vec<_>>()));
         assert!(sender.waiting_for().is_some());

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::container::Mount;
 
 /// Additions to the root filesystem. The default value describes a plain container.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RootExtras {
     /// Mounts that the user has requested, in the order in which they must be attached.
@@ -31,27 +31,6 @@ pub struct RootExtras {
     /// Whether the container is a step of a build, which gets no generated `/etc/hostname`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_build_step: bool,
-}
-
-impl RootExtras {
-    /// No additions.
-    pub const NONE: Self = Self {
-        mounts: Vec::new(),
-        devices: Vec::new(),
-        sysctls: Vec::new(),
-        shm_bytes: 0,
-        has_shared_network: false,
-        is_system_writable: false,
-        shows_system_paths: false,
-        mount_label: None,
-        is_build_step: false,
-    };
-}
-
-impl Default for RootExtras {
-    fn default() -> Self {
-        Self::NONE
-    }
 }
 
 /// A device node in a container.

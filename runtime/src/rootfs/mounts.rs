@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use rustix::mount::MountFlags;
 use serde::{Deserialize, Serialize};
 
 use super::extras::{DeviceNode, RootExtras};
@@ -46,17 +47,6 @@ pub struct RootOptions<'a> {
     pub extras: &'a RootExtras,
 }
 
-/// Restrictions of a mount.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MountRestrictions {
-    /// Whether programs on the mount cannot be executed.
-    pub no_exec: bool,
-    /// Whether device nodes on the mount cannot be opened.
-    pub no_dev: bool,
-    /// Whether files on the mount cannot be written.
-    pub read_only: bool,
-}
-
 /// One step of the setup. All paths are inside the container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RootStep {
@@ -70,14 +60,7 @@ pub enum RootStep {
         /// Mount options.
         options: String,
         /// Restrictions of the mount.
-        restrict: MountRestrictions,
-    },
-    /// Attaches a filesystem that the caller has created. [`root_steps`] never returns this step.
-    Prepared {
-        /// Mount point.
-        at: String,
-        /// Position of the filesystem among the prepared filesystems.
-        position: usize,
+        restrict: MountFlags,
     },
     /// Creates a directory in the filesystem of an earlier step.
     Directory {
@@ -166,7 +149,7 @@ impl fmt::Display for RootStep {
             Self::Parameter { at, value } => write!(out, "write {value} to {at}"),
             Self::Sysctl { path, value } => write!(out, "write {value:?} to /proc/sys/{path}"),
             Self::File { at, .. } => write!(out, "attach {at}"),
-            Self::Cgroup { at, .. } | Self::Prepared { at, .. } => write!(out, "attach {at}"),
+            Self::Cgroup { at, .. } => write!(out, "attach {at}"),
             Self::ReadonlyPath { at } | Self::RemountReadonly { at } => write!(out, "make {at} read-only"),
             Self::Label { at, .. } => write!(out, "set the SELinux label of {at}"),
             Self::Mask { at } => write!(out, "hide {at}"),
@@ -189,9 +172,9 @@ pub(crate) fn generated_path(dir: &Path, at: &str) -> PathBuf {
 /// Directories of the root filesystem that are mount points or contain mount points.
 pub(crate) const MOUNT_POINTS: [&str; 4] = ["/dev", "/etc", "/proc", "/sys"];
 
-const UNRESTRICTED: MountRestrictions = MountRestrictions { no_exec: false, no_dev: false, read_only: false };
-const NO_EXEC_NO_DEV: MountRestrictions = MountRestrictions { no_exec: true, no_dev: true, read_only: false };
-const READONLY: MountRestrictions = MountRestrictions { no_exec: true, no_dev: true, read_only: true };
+const UNRESTRICTED: MountFlags = MountFlags::empty();
+const NO_EXEC_NO_DEV: MountFlags = MountFlags::NOEXEC.union(MountFlags::NODEV);
+const READONLY: MountFlags = NO_EXEC_NO_DEV.union(MountFlags::RDONLY);
 
 /// Default size of `/dev/shm` in bytes. *Source:* Docker.
 const SHM_BYTES: u64 = 64 << 20;
@@ -292,12 +275,12 @@ pub(super) fn protection() -> Vec<(&'static str, RootStep)> {
     read_only.chain(MASKED_PATHS.iter().map(|at| (*at, RootStep::Mask { at }))).collect()
 }
 
-fn mount(kind: &'static str, at: &str, options: &str, restrict: MountRestrictions) -> RootStep {
+fn mount(kind: &'static str, at: &str, options: &str, restrict: MountFlags) -> RootStep {
     RootStep::Mount { kind, at: at.to_owned(), options: options.to_owned(), restrict }
 }
 
 /// Returns the restrictions of `/sys` and of the cgroup filesystems.
-fn system(is_writable: bool) -> MountRestrictions {
+fn system(is_writable: bool) -> MountFlags {
     if is_writable { NO_EXEC_NO_DEV } else { READONLY }
 }
 
@@ -312,12 +295,7 @@ fn filesystems(extras: &RootExtras) -> Vec<RootStep> {
         directory("/dev/shm"),
         // Group 5 is `tty`. Terminals belong to this group, so that other users cannot write to
         // them.
-        mount(
-            "devpts",
-            "/dev/pts",
-            "newinstance,ptmxmode=0666,mode=0620,gid=5",
-            MountRestrictions { no_dev: false, ..NO_EXEC_NO_DEV },
-        ),
+        mount("devpts", "/dev/pts", "newinstance,ptmxmode=0666,mode=0620,gid=5", MountFlags::NOEXEC),
         mount("mqueue", "/dev/mqueue", "", NO_EXEC_NO_DEV),
         mount("tmpfs", "/dev/shm", &format!("mode=1777,size={shm_bytes}"), NO_EXEC_NO_DEV),
         mount("sysfs", "/sys", "", system(extras.is_system_writable)),
@@ -353,11 +331,14 @@ fn cgroups(groups: &[ControlGroup], is_writable: bool) -> Vec<RootStep> {
 #[cfg(test)]
 mod tests {
     use std::path::Path;
+    use std::sync::LazyLock;
 
     use super::*;
 
-    const PLAIN: RootOptions<'_> =
-        RootOptions { read_only: false, network_admin: false, groups: &[], extras: &RootExtras::NONE };
+    fn plain() -> RootOptions<'static> {
+        static EXTRAS: LazyLock<RootExtras> = LazyLock::new(RootExtras::default);
+        RootOptions { read_only: false, network_admin: false, groups: &[], extras: &EXTRAS }
+    }
 
     fn group(version: Version, controllers: &[&str], label: &str) -> ControlGroup {
         let controllers = controllers.iter().map(|c| (*c).to_owned()).collect();
@@ -384,7 +365,7 @@ mod tests {
 
     #[test]
     fn devices_are_created_before_paths_are_masked() {
-        let steps = root_steps(&RootOptions { read_only: true, ..PLAIN });
+        let steps = root_steps(&RootOptions { read_only: true, ..plain() });
         let null = position(&steps, |s| matches!(s, RootStep::Device { at: "/dev/null", .. }));
         let mask = position(&steps, |s| matches!(s, RootStep::Mask { .. }));
         assert!(null < mask);
@@ -393,7 +374,7 @@ mod tests {
     #[test]
     fn outer_filesystems_are_mounted_before_inner_ones() {
         let groups = [group(Version::V1, &["cpu", "cpuacct"], "cpu,cpuacct")];
-        let steps = root_steps(&RootOptions { groups: &groups, ..PLAIN });
+        let steps = root_steps(&RootOptions { groups: &groups, ..plain() });
         let at = |path: &str| {
             position(&steps, |s| matches!(s, RootStep::Mount { at, .. } | RootStep::Cgroup { at, .. } if at == path))
         };
@@ -404,7 +385,7 @@ mod tests {
 
     #[test]
     fn sysctls_are_set_before_proc_sys_becomes_read_only() {
-        let steps = root_steps(&PLAIN);
+        let steps = root_steps(&plain());
         let last = steps.iter().rposition(|s| matches!(s, RootStep::Parameter { .. })).unwrap();
         assert!(last < position(&steps, |s| matches!(s, RootStep::ReadonlyPath { at: "/proc/sys" })));
     }
@@ -412,8 +393,8 @@ mod tests {
     #[test]
     fn default_sysctls_are_not_set_in_a_shared_network_namespace() {
         let sysctls = vec![("kernel/msgmax".to_owned(), "9".to_owned())];
-        let extras = RootExtras { has_shared_network: true, sysctls, ..RootExtras::NONE };
-        let steps = root_steps(&RootOptions { network_admin: true, extras: &extras, ..PLAIN });
+        let extras = RootExtras { has_shared_network: true, sysctls, ..RootExtras::default() };
+        let steps = root_steps(&RootOptions { network_admin: true, extras: &extras, ..plain() });
         assert!(!steps.iter().any(|s| matches!(s, RootStep::Parameter { .. })));
         let wanted = position(&steps, |s| matches!(s, RootStep::Sysctl { .. }));
         assert!(wanted < position(&steps, |s| matches!(s, RootStep::ReadonlyPath { at: "/proc/sys" })));
@@ -421,11 +402,11 @@ mod tests {
 
     #[test]
     fn privileged_container_can_write_to_its_cgroups() {
-        let extras = RootExtras { is_system_writable: true, shows_system_paths: true, ..RootExtras::NONE };
+        let extras = RootExtras { is_system_writable: true, shows_system_paths: true, ..RootExtras::default() };
         let groups = [group(Version::V1, &["cpu"], "cpu")];
-        let steps = root_steps(&RootOptions { groups: &groups, extras: &extras, ..PLAIN });
+        let steps = root_steps(&RootOptions { groups: &groups, extras: &extras, ..plain() });
         assert!(!steps.iter().any(|step| match step {
-            RootStep::Mount { restrict, .. } => restrict.read_only,
+            RootStep::Mount { restrict, .. } => restrict.contains(MountFlags::RDONLY),
             RootStep::Mask { .. } | RootStep::ReadonlyPath { .. } | RootStep::RemountReadonly { .. } => true,
             _ => false,
         }));
@@ -434,14 +415,14 @@ mod tests {
     #[test]
     fn read_only_container_gets_a_read_only_hosts_file() {
         for read_only in [true, false] {
-            let steps = root_steps(&RootOptions { read_only, ..PLAIN });
+            let steps = root_steps(&RootOptions { read_only, ..plain() });
             assert!(steps.contains(&RootStep::File { at: "/etc/hosts", read_only }));
         }
     }
 
     #[test]
     fn cgroup_v2_is_mounted_at_sys_fs_cgroup() {
-        let steps = root_steps(&RootOptions { groups: &[group(Version::V2, &["memory"], "cgroup")], ..PLAIN });
+        let steps = root_steps(&RootOptions { groups: &[group(Version::V2, &["memory"], "cgroup")], ..plain() });
         assert!(
             steps.iter().any(|s| matches!(s, RootStep::Mount { kind: "cgroup2", at, .. } if at == "/sys/fs/cgroup"))
         );
@@ -454,7 +435,7 @@ mod tests {
             RootStep::File { at, .. } => Some((*at).to_owned()),
             _ => None,
         };
-        let steps = root_steps(&PLAIN);
+        let steps = root_steps(&plain());
         for at in steps.iter().filter_map(at) {
             assert!(MOUNT_POINTS.iter().any(|point| Path::new(&at).starts_with(point)), "{at}");
         }

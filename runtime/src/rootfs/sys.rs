@@ -17,7 +17,7 @@ use rustix::mount::{
 use rustix::pipe::PipeFlags;
 use rustix::process::{chdir, fchdir, getcwd, pivot_root};
 
-use super::mounts::{FILES, MountRestrictions};
+use super::mounts::FILES;
 use super::{OverlayDirs, RootStep};
 use crate::cgroup::{ControlGroup, Version};
 use crate::security::modules::LABEL_ATTRIBUTE;
@@ -35,6 +35,7 @@ mod view;
 
 pub(crate) use attach::check_sources;
 pub use attach::{MountSources, attach_tree};
+use attach::{clone_tree, move_tree};
 pub(crate) use attributes::make_tree_readonly;
 pub use generated::make_files;
 pub(crate) use generated::store_files;
@@ -61,8 +62,6 @@ pub struct DetachedMounts {
     pub files: Vec<OwnedFd>,
     /// The result of [`open_cgroups`].
     pub cgroups: Vec<OwnedFd>,
-    /// The filesystems for [`RootStep::Prepared`]. They have no effect on the steps of a container.
-    pub prepared: Vec<OwnedFd>,
 }
 
 /// Returns the directory of each v1 cgroup as a mount that can be attached after `pivot_root`. All
@@ -106,9 +105,6 @@ fn switch_root(target: &Path) -> io::Result<()> {
 pub fn run_step(step: &RootStep, detached: &DetachedMounts) -> io::Result<()> {
     match step {
         RootStep::Mount { kind, at, options, restrict } => mount_filesystem(kind, at, options, *restrict),
-        RootStep::Prepared { at, position } => {
-            ensure_mount_point(at).and_then(|()| attach_mount(at, detached.prepared.get(*position)))
-        }
         RootStep::Directory { at } => Ok(rustix::fs::mkdir(at, DIRECTORY_MODE)?),
         RootStep::Device { at, numbers } => make_device(at, *numbers),
         RootStep::Node(node) => devices::make_node(node),
@@ -151,19 +147,11 @@ fn ensure_mount_point(at: &str) -> io::Result<()> {
     }
 }
 
-fn mount_filesystem(kind: &str, at: &str, options: &str, restrict: MountRestrictions) -> io::Result<()> {
+fn mount_filesystem(kind: &str, at: &str, options: &str, restrict: MountFlags) -> io::Result<()> {
     ensure_mount_point(at)?;
     let text = CString::new(options)?;
     let data = (!options.is_empty()).then_some(text.as_c_str());
-    Ok(mount(kind, at, kind, flags(restrict), data)?)
-}
-
-fn flags(restrict: MountRestrictions) -> MountFlags {
-    let mut flags = MountFlags::NOSUID;
-    flags.set(MountFlags::NOEXEC, restrict.no_exec);
-    flags.set(MountFlags::NODEV, restrict.no_dev);
-    flags.set(MountFlags::RDONLY, restrict.read_only);
-    flags
+    Ok(mount(kind, at, kind, restrict | MountFlags::NOSUID, data)?)
 }
 
 fn make_device(at: &str, (major, minor): (u32, u32)) -> io::Result<()> {
@@ -252,11 +240,7 @@ pub(crate) fn make_volume(path: &str, read_only_root: bool) -> io::Result<()> {
     }
     // The flag `AT_RECURSIVE` includes the mounts inside the directory. For example, `/etc`
     // contains mounts of generated files.
-    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
-    let flags = flags | OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE;
-    let tree = open_tree(dir.as_fd(), "", flags)?;
-    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-    Ok(move_mount(tree.as_fd(), "", dir.as_fd(), "", flags)?)
+    move_tree(&clone_tree(&dir, true)?, &dir)
 }
 
 /// Reads the passwd or group file from the container's root filesystem. Returns an empty string if

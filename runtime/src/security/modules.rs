@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -14,6 +14,7 @@ use rustix::io::Errno;
 
 use super::apparmor;
 use super::selinux::{self, SelinuxPolicy};
+use crate::files::file::magic_path;
 
 /// The extended attribute that contains the SELinux label of a file.
 pub(crate) const LABEL_ATTRIBUTE: &str = "security.selinux";
@@ -160,7 +161,7 @@ pub(crate) fn relabel(path: &Path, subpath: &str, label: &str) -> io::Result<()>
     if !subpath.is_empty() {
         top = openat2(&top, subpath, HANDLE, Mode::empty(), ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS)?;
     }
-    let found = fs::metadata(descriptor_path(&top))?;
+    let found = fs::metadata(magic_path(&top))?;
     let is_top = |dir: &&str| fs::metadata(dir).is_ok_and(|dir| (dir.dev(), dir.ino()) == (found.dev(), found.ino()));
     if let Some(dir) = SYSTEM_DIRS.split(' ').find(is_top) {
         return Err(io::Error::other(format!("the machine needs the labels of {dir}; mount a directory below it")));
@@ -173,16 +174,12 @@ pub(crate) fn relabel(path: &Path, subpath: &str, label: &str) -> io::Result<()>
 
 const HANDLE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
-fn descriptor_path(file: &OwnedFd) -> String {
-    format!("/proc/self/fd/{}", file.as_raw_fd())
-}
-
 /// Sets an extended attribute on the directory `top` and everything below it. Does nothing if `top`
 /// already has the value. This shortcut is safe because `top` is changed last: after an interrupted
 /// call, `top` still has the old value.
 fn set_on_tree(top: &OwnedFd, attribute: (&str, &str)) -> Result<(), Errno> {
     let mut value = [0; 1024];
-    let length = getxattr(descriptor_path(top), attribute.0, &mut value[..]).unwrap_or(0);
+    let length = getxattr(magic_path(top), attribute.0, &mut value[..]).unwrap_or(0);
     let stored = &value[..length];
     if stored.strip_suffix(b"\0").unwrap_or(stored) == attribute.1.as_bytes() {
         return Ok(());
@@ -207,7 +204,7 @@ fn set_below(file: &OwnedFd, attribute: (&str, &str), depth: usize) -> Result<()
             }
         }
     }
-    setxattr(descriptor_path(file), attribute.0, attribute.1.as_bytes(), XattrFlags::empty())
+    setxattr(magic_path(file), attribute.0, attribute.1.as_bytes(), XattrFlags::empty())
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
+use skep_common::kernel::version;
 
 use super::CapabilitySet;
 use super::arguments::{ARGUMENTS, ArgumentCondition, Comparison, case_code};
@@ -229,12 +230,6 @@ fn applies(rule: &ProfileRule, capabilities: CapabilitySet, kernel: &str) -> boo
             || scope.min_kernel.as_ref().is_some_and(|wanted| version(kernel) >= version(wanted))
     });
     is_included && !is_excluded
-}
-
-/// Returns the major and minor version of a kernel release.
-fn version(release: &str) -> (u32, u32) {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|n| n.parse().ok());
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
 /// Returns the value that the filter must return to the kernel for an action. *Source:* seccomp(2).

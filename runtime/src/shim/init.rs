@@ -253,7 +253,7 @@ impl Init {
         let stored = files_dir.as_ref().and_then(|dir| rootfs::sys::store_files(dir, files, label).ok());
         let files = stored.map_or_else(|| rootfs::sys::make_files(&overlay.target, files, label), Ok)?;
         let cgroups = rootfs::sys::open_cgroups(&self.config.groups, self.config.options().root.is_system_writable)?;
-        self.detached = DetachedMounts { files, cgroups, ..DetachedMounts::default() };
+        self.detached = DetachedMounts { files, cgroups };
         rootfs::sys::enter_root(&self.config.overlay, label)
     }
 

@@ -32,7 +32,7 @@ enum FileWriter {
 
 impl ContainerLog {
     pub(super) fn open(config: &LogConfig, dir: &Path) -> Self {
-        let forwarder = |to| LogForwarder::new(to, std::process::id()).with_buffer(config.buffer_bytes);
+        let forwarder = |to| LogForwarder::new(to, std::process::id(), config.buffer_bytes);
         Self {
             splitters: [Stream::Stdout, Stream::Stderr].map(LineSplitter::new),
             masks: config.secrets.as_ref().map(SecretMask::new).map(|mask| [mask.clone(), mask].map(MaskedStream::new)),

@@ -92,8 +92,3 @@ pub(crate) mod user_namespace;
 mod watchdog;
 
 pub use process::main;
-
-/// Another path to [`main`].
-pub mod run {
-    pub use super::main;
-}

@@ -15,7 +15,7 @@ use crate::security::selinux::SelinuxLabels;
 
 /// Rarely used container options. The default value describes a plain container, which uses none of
 /// them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ShimOptions {
     /// Additions to the root filesystem.
@@ -85,7 +85,7 @@ pub enum SharedNamespace {
 }
 
 /// The namespaces that a container shares with the machine or with other containers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SharedNamespaces {
     /// Namespace of the network interfaces.
@@ -104,15 +104,6 @@ pub struct SharedNamespaces {
 }
 
 impl SharedNamespaces {
-    const NONE: Self = Self {
-        network: SharedNamespace::Own,
-        needs_loopback: false,
-        pid: SharedNamespace::Own,
-        ipc: SharedNamespace::Own,
-        has_host_uts: false,
-        has_host_cgroup: false,
-    };
-
     /// Returns the flags of clone(2) for the new namespaces of the container. The cgroup namespace
     /// is created later, after the process has joined its cgroups.
     #[must_use]
@@ -126,29 +117,7 @@ impl SharedNamespaces {
     }
 }
 
-impl Default for SharedNamespaces {
-    fn default() -> Self {
-        Self::NONE
-    }
-}
-
 impl ShimOptions {
-    /// The default options, for a container that uses none of the rare options.
-    pub const PLAIN: Self = Self {
-        root: RootExtras::NONE,
-        namespaces: SharedNamespaces::NONE,
-        user_groups: Vec::new(),
-        has_init: false,
-        no_new_privileges: false,
-        filter: FilterChoice::Default,
-        allows_socketcall: false,
-        apparmor: None,
-        process_label: None,
-        limits: Vec::new(),
-        oom_score_adj: 0,
-        ids: None,
-    };
-
     pub(crate) fn id_range(&self) -> Option<IdRange> {
         self.ids.as_ref().map(|ids| ids.range)
     }
@@ -176,12 +145,6 @@ impl ShimOptions {
     }
 }
 
-impl Default for ShimOptions {
-    fn default() -> Self {
-        Self::PLAIN
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -189,20 +152,20 @@ mod tests {
     #[test]
     fn container_gets_new_namespaces_by_default() {
         let all = libc::CLONE_NEWNS | libc::CLONE_NEWNET | libc::CLONE_NEWPID | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
-        assert_eq!(SharedNamespaces::NONE.clone_flags(), all);
+        assert_eq!(SharedNamespaces::default().clone_flags(), all);
         let process = SharedNamespace::Process(ProcessId { pid: 1, start_ticks: 1 });
         let shared = SharedNamespaces {
             network: SharedNamespace::Host,
             pid: process,
             ipc: process,
             has_host_uts: true,
-            ..SharedNamespaces::NONE
+            ..SharedNamespaces::default()
         };
         assert_eq!(shared.clone_flags(), libc::CLONE_NEWNS);
     }
 
     #[test]
     fn missing_shim_options_get_their_default_values() {
-        assert_eq!(serde_json::from_str::<ShimOptions>("{}").unwrap(), ShimOptions::PLAIN);
+        assert_eq!(serde_json::from_str::<ShimOptions>("{}").unwrap(), ShimOptions::default());
     }
 }

@@ -1,6 +1,7 @@
 //! Defines the protocol between daemon and shim: configuration, messages and files.
 
 use std::path::PathBuf;
+use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
 
@@ -92,8 +93,8 @@ impl ShimConfig {
     /// Returns the container's options, or the default options if it has none.
     #[must_use]
     pub fn options(&self) -> &ShimOptions {
-        static PLAIN: ShimOptions = ShimOptions::PLAIN;
-        self.options.as_deref().unwrap_or(&PLAIN)
+        static PLAIN: LazyLock<ShimOptions> = LazyLock::new(ShimOptions::default);
+        self.options.as_deref().unwrap_or_else(|| &PLAIN)
     }
 
     /// Returns whether the init process must wait for [`NETWORK_READY`]. A kernel parameter of the

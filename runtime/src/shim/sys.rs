@@ -32,7 +32,26 @@ pub enum Cloned {
 /// # Errors
 /// If a system call fails.
 pub(crate) fn clone_init(namespaces: i32, group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
-    clone(namespaces, group)
+    let mut pidfd: RawFd = -1;
+    // SAFETY: all-zero is a valid `clone_args` that requests nothing.
+    let mut args: libc::clone_args = unsafe { std::mem::zeroed() };
+    args.flags = u64::from((namespaces | libc::CLONE_PIDFD).cast_unsigned());
+    args.pidfd = (&raw mut pidfd).addr() as u64;
+    args.exit_signal = u64::from(libc::SIGCHLD.cast_unsigned());
+    if let Some(group) = group {
+        args.flags |= INTO_CGROUP;
+        args.cgroup = u64::from(group.as_raw_fd().cast_unsigned());
+    }
+    // SAFETY: without CLONE_VM, the child gets a copy of this single-threaded process and continues
+    // as after `fork`, so all of its memory is consistent. The child of a process with threads only
+    // makes system calls. `args` and `pidfd` stay valid until the call returns.
+    let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw mut args, size_of::<libc::clone_args>()) };
+    match u32::try_from(pid) {
+        Err(_) => Err(io::Error::last_os_error()),
+        Ok(0) => Ok(Cloned::Child),
+        // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
+        Ok(pid) => Ok(Cloned::Parent(pid, unsafe { OwnedFd::from_raw_fd(pidfd) })),
+    }
 }
 
 /// Clones the calling process. The child gets no new namespaces, and starts in the v2 cgroup
@@ -41,7 +60,7 @@ pub(crate) fn clone_init(namespaces: i32, group: Option<BorrowedFd<'_>>) -> io::
 /// # Errors
 /// If a system call fails.
 pub(crate) fn clone_process(group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
-    clone(0, group)
+    clone_init(0, group)
 }
 
 /// Clones the calling process as a sibling: both processes have the same parent. The new process
@@ -62,29 +81,6 @@ pub(crate) fn clone_sibling() -> io::Result<Option<u32>> {
     match u32::try_from(pid) {
         Err(_) => Err(io::Error::last_os_error()),
         Ok(pid) => Ok((pid > 0).then_some(pid)),
-    }
-}
-
-fn clone(namespaces: i32, group: Option<BorrowedFd<'_>>) -> io::Result<Cloned> {
-    let mut pidfd: RawFd = -1;
-    // SAFETY: all-zero is a valid `clone_args` that requests nothing.
-    let mut args: libc::clone_args = unsafe { std::mem::zeroed() };
-    args.flags = u64::from((namespaces | libc::CLONE_PIDFD).cast_unsigned());
-    args.pidfd = (&raw mut pidfd).addr() as u64;
-    args.exit_signal = u64::from(libc::SIGCHLD.cast_unsigned());
-    if let Some(group) = group {
-        args.flags |= INTO_CGROUP;
-        args.cgroup = u64::from(group.as_raw_fd().cast_unsigned());
-    }
-    // SAFETY: without CLONE_VM, the child gets a copy of this single-threaded process and continues
-    // as after `fork`, so all of its memory is consistent. The child of a process with threads only
-    // makes system calls. `args` and `pidfd` stay valid until the call returns.
-    let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw mut args, size_of::<libc::clone_args>()) };
-    match u32::try_from(pid) {
-        Err(_) => Err(io::Error::last_os_error()),
-        Ok(0) => Ok(Cloned::Child),
-        // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
-        Ok(pid) => Ok(Cloned::Parent(pid, unsafe { OwnedFd::from_raw_fd(pidfd) })),
     }
 }
 

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use skep_common::bpf::sys::{attach, load};
 
-use super::{CgroupError, ControlGroup, create_dir};
+use super::{CgroupError, ControlGroup, create_dir, file_error};
 use crate::cgroup::devices::{ALLOWED, DeviceRule};
 use crate::cgroup::program::program;
 
@@ -37,17 +37,17 @@ impl DeviceProgram {
     /// [`CgroupError::LoadDeviceProgram`], also if there are too many rules.
     pub fn load_rules(rules: &[DeviceRule]) -> Result<Self, CgroupError> {
         let loaded = load(PROGRAM_TYPE_CGROUP_DEVICE, "skep_devices", &program(rules));
-        loaded.map(Self).map_err(|source| CgroupError::LoadDeviceProgram { source })
+        loaded.map(Self).map_err(CgroupError::LoadDeviceProgram)
     }
 
     /// Attaches the program to a v2 group, and creates the group if it is missing. The program
     /// stays attached until the group is removed.
     ///
     /// # Errors
-    /// [`CgroupError::Create`] or [`CgroupError::AttachDeviceProgram`].
+    /// [`CgroupError::File`].
     pub fn attach(&self, group: &ControlGroup) -> Result<(), CgroupError> {
         create_dir(&group.dir)?;
-        self.attach_to(group).map_err(|source| CgroupError::AttachDeviceProgram { dir: group.dir.clone(), source })
+        self.attach_to(group).map_err(file_error("attach the device rules to the cgroup", &group.dir))
     }
 
     fn attach_to(&self, group: &ControlGroup) -> io::Result<()> {

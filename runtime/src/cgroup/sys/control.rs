@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::write;
+use super::{file_error, write};
 use crate::cgroup::limits::{self, Limits};
 use crate::cgroup::{CgroupError, ControlGroup, Hierarchy, Version, controllers, freezer};
 use crate::container::Resources;
@@ -43,10 +43,10 @@ pub fn replace_limits(group: &ControlGroup, limits: Limits<'_>) -> Result<(), Cg
 /// Returns the device number (major and minor) for each block I/O limit.
 ///
 /// # Errors
-/// [`CgroupError::NoBlockDevice`] or [`CgroupError::Open`].
+/// [`CgroupError::NoBlockDevice`] or [`CgroupError::File`].
 pub fn block_devices(resources: &Resources) -> Result<Vec<(u32, u32)>, CgroupError> {
     let number = |path: &PathBuf| {
-        let metadata = fs::metadata(path).map_err(|source| CgroupError::Open { path: path.clone(), source })?;
+        let metadata = fs::metadata(path).map_err(file_error("open", path))?;
         if !metadata.file_type().is_block_device() {
             return Err(CgroupError::NoBlockDevice { path: path.clone() });
         }
@@ -125,7 +125,7 @@ pub fn thaw(groups: &[ControlGroup]) -> Result<(), CgroupError> {
 #[must_use]
 pub fn is_freeze_requested(groups: &[ControlGroup]) -> bool {
     let Some(group) = freezer(groups) else { return false };
-    let text = fs::read_to_string(group.dir.join(controllers::freeze_request_file(group.version)));
+    let text = fs::read_to_string(group.dir.join(controllers::freeze(group.version, true).file));
     text.is_ok_and(|text| controllers::is_freeze_requested(&text))
 }
 
@@ -164,7 +164,10 @@ mod tests {
             block_devices(&Resources { block_limits: vec![limit], ..Resources::default() })
         };
         assert!(matches!(limits("/dev/null"), Err(CgroupError::NoBlockDevice { .. })));
-        assert!(matches!(limits("/nonexistent"), Err(CgroupError::Open { .. })));
+        assert!(matches!(
+            limits("/nonexistent"),
+            Err(CgroupError::File(skep_common::disk::FileError { action: "open", .. }))
+        ));
     }
 
     #[test]

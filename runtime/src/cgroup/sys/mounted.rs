@@ -1,6 +1,6 @@
 //! Finds the mounted cgroup hierarchies, and mounts missing hierarchies for the daemon.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::OnceLock;
 use std::{fs, io};
 
@@ -8,7 +8,7 @@ use nix::sched::{CloneFlags, unshare};
 use rustix::fs::statfs;
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 
-use super::CgroupError;
+use super::{CgroupError, file_error};
 use crate::cgroup::hidden::{HiddenHierarchy, hidden_hierarchies};
 use crate::cgroup::{Hierarchy, Version, find_hierarchies};
 
@@ -46,7 +46,7 @@ pub fn ensure_mounted() -> Result<bool, CgroupError> {
     if hidden.is_empty() {
         return Ok(false);
     }
-    let refused = |source| CgroupError::Mount { path: PathBuf::from(ROOT), source };
+    let refused = |source| file_error("mount a cgroup hierarchy at", Path::new(ROOT))(source);
     own_namespace().map_err(refused)?;
     if hidden.iter().all(|hierarchy| !hierarchy.name.is_empty()) {
         let restricted = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
@@ -54,13 +54,13 @@ pub fn ensure_mounted() -> Result<bool, CgroupError> {
     }
     for hierarchy in &hidden {
         let path = Path::new(ROOT).join(&hierarchy.name);
-        attach(hierarchy, &path).map_err(|source| CgroupError::Mount { path, source })?;
+        attach(hierarchy, &path).map_err(file_error("mount a cgroup hierarchy at", &path))?;
     }
     Ok(true)
 }
 
 fn read(path: &str) -> Result<String, CgroupError> {
-    fs::read_to_string(path).map_err(|source| CgroupError::Open { path: PathBuf::from(path), source })
+    fs::read_to_string(path).map_err(file_error("open", Path::new(path)))
 }
 
 /// Creates a mount namespace with one-way propagation: the machine's mounts appear in the

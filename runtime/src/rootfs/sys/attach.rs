@@ -17,10 +17,11 @@ use rustix::mount::{
 };
 
 use super::attributes::make_tree_readonly;
-use super::overlay::mount_overlay;
+use super::overlay::{mount_overlay, open_in_layers};
 use super::{DetachedMounts, mask, paths, run_step};
 use crate::container::{Mount, MountAccess, MountSource, Propagation};
 use crate::disk::check_responds;
+use crate::files::file::magic_path;
 use crate::rootfs::{OverlayDirs, RootExtras, RootStep, targets, tmpfs};
 use crate::security::selinux;
 
@@ -110,7 +111,7 @@ impl MountSources {
             let real = attach(mount, source, extras.mount_label.as_deref()).map_err(|e| describe(mount, &e))?;
             for step in targets::protection_steps(&real).iter().filter(|_| is_protected) {
                 match (step, &null) {
-                    (RootStep::Mask { at }, Some(null)) => mask(at, &descriptor_path(null)),
+                    (RootStep::Mask { at }, Some(null)) => mask(at, &magic_path(null)),
                     _ => run_step(step, &DetachedMounts::default()),
                 }
                 .map_err(|e| io::Error::other(format!("{step}: {e}")))?;
@@ -122,12 +123,6 @@ impl MountSources {
 
 fn describe(mount: &Mount, error: &io::Error) -> io::Error {
     io::Error::other(format!("{}: {error}", mount.target))
-}
-
-/// Returns a path that refers to a descriptor. This is needed for system calls that accept only
-/// paths.
-fn descriptor_path(fd: &OwnedFd) -> String {
-    format!("/proc/self/fd/{}", fd.as_raw_fd())
 }
 
 fn is_shared(propagation: Propagation) -> bool {
@@ -152,7 +147,7 @@ fn open_below(base: &OwnedFd, subpath: &str, within: ResolveFlags) -> io::Result
     })
 }
 
-fn clone_tree(source: &OwnedFd, is_recursive: bool) -> io::Result<OwnedFd> {
+pub(super) fn clone_tree(source: &OwnedFd, is_recursive: bool) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
     let recursive = if is_recursive { OpenTreeFlags::AT_RECURSIVE } else { OpenTreeFlags::empty() };
     Ok(open_tree(source, "", flags | recursive)?)
@@ -186,19 +181,7 @@ fn open_image(layers: &[PathBuf], subpath: &str, scratch: &Path) -> io::Result<O
         let path = if subpath.is_empty() { root } else { open_below(&root, subpath, ResolveFlags::IN_ROOT)? };
         clone_tree(&path, false)
     };
-    // An overlay without a writable layer needs at least two layers.
-    if let [only] = layers {
-        return open(only);
-    }
-    let (upper, work) = (PathBuf::new(), PathBuf::new());
-    mount_overlay(
-        &OverlayDirs { layers: layers.to_vec(), upper, work, is_durable: false, target: scratch.to_owned() },
-        None,
-        &[],
-    )?;
-    let opened = open(scratch);
-    unmount(scratch, UnmountFlags::DETACH)?;
-    opened
+    open_in_layers(layers, scratch, open)
 }
 
 /// Opens a file of an image, so that a container can change its owner and mode, as many entrypoints do.
@@ -230,7 +213,7 @@ pub fn attach_tree(tree: &OwnedFd, at: &str) -> io::Result<()> {
     move_tree(tree, &target)
 }
 
-fn move_tree(tree: &OwnedFd, target: &OwnedFd) -> io::Result<()> {
+pub(super) fn move_tree(tree: &OwnedFd, target: &OwnedFd) -> io::Result<()> {
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
     Ok(move_mount(tree.as_fd(), "", target.as_fd(), "", flags)?)
 }
@@ -239,7 +222,7 @@ fn move_tree(tree: &OwnedFd, target: &OwnedFd) -> io::Result<()> {
 fn attach(mount: &Mount, source: Option<OwnedFd>, label: Option<&str>) -> io::Result<String> {
     let is_directory = source.as_ref().map_or(Ok(true), is_directory)?;
     let (mut target, is_new) = paths::open_mount_point(Path::new(&mount.target), is_directory)?;
-    let real = fs::read_link(descriptor_path(&target))?.to_string_lossy().into_owned();
+    let real = fs::read_link(magic_path(&target))?.to_string_lossy().into_owned();
     let is_proc = source.as_ref().map_or(Ok(false), is_proc_root)?;
     if let Some(reason) = targets::refusal(&mount.target, &real, is_proc) {
         return Err(io::Error::other(reason));
@@ -290,14 +273,14 @@ fn mount_tmpfs(
         options.data = if options.data.is_empty() { mode } else { format!("{},{mode}", options.data) };
     }
     let data = CString::new(selinux::mount_options(&options.data, label))?;
-    mount("tmpfs", descriptor_path(target), "tmpfs", options.flags, Some(&*data))
+    mount("tmpfs", magic_path(target), "tmpfs", options.flags, Some(&*data))
         .map_err(|e| io::Error::other(format!("mount a tmpfs with the options {data:?}: {}", io::Error::from(e))))
 }
 
 /// Applies the access mode and the propagation of an attached mount.
 fn restrict(mount: &Mount, tree: &OwnedFd) -> io::Result<()> {
     if matches!(mount.propagation, Propagation::Slave | Propagation::Rslave) {
-        mount_change(descriptor_path(tree), MountPropagationFlags::REC | MountPropagationFlags::DOWNSTREAM)?;
+        mount_change(magic_path(tree), MountPropagationFlags::REC | MountPropagationFlags::DOWNSTREAM)?;
     }
     let access = match mount.source {
         MountSource::Layers { .. } if is_directory(tree)? => MountAccess::ReadOnly,
@@ -326,7 +309,7 @@ fn make_top_readonly(tree: &OwnedFd) -> io::Result<()> {
     flags.set(MountFlags::NOSUID, found.contains(StatVfsMountFlags::NOSUID));
     flags.set(MountFlags::NODEV, found.contains(StatVfsMountFlags::NODEV));
     flags.set(MountFlags::NOEXEC, found.contains(StatVfsMountFlags::NOEXEC));
-    Ok(mount_remount(descriptor_path(tree), flags, "")?)
+    Ok(mount_remount(magic_path(tree), flags, "")?)
 }
 
 /// Calls [`check_responds`] for each source that is a path of this machine.

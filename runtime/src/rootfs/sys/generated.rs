@@ -8,10 +8,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use rustix::fs::{CWD, IFlags, XattrFlags, ioctl_getflags, ioctl_setflags, lsetxattr};
-use rustix::mount::{OpenTreeFlags, mount, open_tree};
+use rustix::mount::{MountFlags, OpenTreeFlags, mount, open_tree};
 
-use super::{attributes, flags};
-use crate::rootfs::mounts::{FILES, MountRestrictions, generated_path};
+use super::attributes;
+use crate::rootfs::mounts::{FILES, generated_path};
 use crate::security::modules::LABEL_ATTRIBUTE;
 use crate::security::selinux;
 
@@ -28,8 +28,8 @@ const FILES_SPACE: &str = "mode=755,size=4m";
 /// If a system call fails.
 pub fn make_files(dir: &Path, contents: &[String], label: Option<&str>) -> io::Result<Vec<OwnedFd>> {
     let space = CString::new(selinux::mount_options(FILES_SPACE, label))?;
-    let restrictions = MountRestrictions { no_exec: true, no_dev: true, read_only: false };
-    mount("tmpfs", dir, "tmpfs", flags(restrictions), Some(&*space))?;
+    let restrictions = MountFlags::NOSUID | MountFlags::NOEXEC | MountFlags::NODEV;
+    mount("tmpfs", dir, "tmpfs", restrictions, Some(&*space))?;
     FILES.iter().zip(contents).map(|(at, text)| make_file(&generated_path(dir, at), text)).collect()
 }
 

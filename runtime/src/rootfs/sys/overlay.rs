@@ -2,15 +2,15 @@
 
 use std::ffi::CString;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::CWD;
 use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MoveMountFlags, fsconfig_create, fsconfig_set_flag,
-    fsconfig_set_string, fsmount, fsopen, mount, move_mount,
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MoveMountFlags, UnmountFlags, fsconfig_create,
+    fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, mount, move_mount, unmount,
 };
 use rustix::process::chdir;
 
@@ -30,6 +30,24 @@ pub(super) fn mount_overlay(overlay: &OverlayDirs, label: Option<&str>, extra: O
     } else {
         mount_in_one_call(overlay, label, extra)
     }
+}
+
+/// Calls `open` with the root of an image. For this time, its layers are mounted on `scratch`.
+pub(super) fn open_in_layers(
+    layers: &[PathBuf],
+    scratch: &Path,
+    open: impl FnOnce(&Path) -> io::Result<OwnedFd>,
+) -> io::Result<OwnedFd> {
+    // An overlay without a writable layer needs at least two layers.
+    if let [only] = layers {
+        return open(only);
+    }
+    let (upper, work) = (PathBuf::new(), PathBuf::new());
+    let overlay = OverlayDirs { layers: layers.to_vec(), upper, work, is_durable: false, target: scratch.to_owned() };
+    mount_overlay(&overlay, None, &[])?;
+    let opened = open(scratch);
+    unmount(scratch, UnmountFlags::DETACH)?;
+    opened
 }
 
 /// Option for a writable layer that will not be mounted again. The kernel then does not sync the

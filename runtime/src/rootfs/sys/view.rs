@@ -8,16 +8,16 @@
 use std::fs::{self, File, Permissions};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::{io, thread};
 
 use nix::sched::CloneFlags;
 use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, openat, openat2};
-use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount, move_mount, open_tree, unmount};
+use rustix::mount::{MountFlags, OpenTreeFlags, mount, open_tree};
 
 use super::attributes::make_tree_readonly;
-use super::overlay::mount_overlay;
-use super::{check_sources, copy_up, make_private, make_root_readonly, paths, switch_root};
+use super::overlay::{mount_overlay, open_in_layers};
+use super::{check_sources, clone_tree, copy_up, make_private, make_root_readonly, move_tree, paths, switch_root};
 use crate::container::{Mount, MountAccess, MountSource};
 use crate::disk::RESPONSE_TIME_MAX;
 use crate::rootfs::OverlayDirs;
@@ -136,26 +136,11 @@ fn open_paths(mounts: &[Mount]) -> io::Result<Vec<Option<OwnedFd>>> {
 fn open_images(mounts: &[Mount], mut opened: Vec<Option<OwnedFd>>, scratch: &Path) -> io::Result<Vec<Option<OwnedFd>>> {
     for (mount, source) in mounts.iter().zip(&mut opened) {
         if let MountSource::Layers { layers, subpath } = &mount.source {
-            *source = Some(open_image(layers, subpath, scratch).map_err(|error| failed(&mount.target, &error))?);
+            let image = open_in_layers(layers, scratch, |root| open_source(root, subpath, false));
+            *source = Some(image.map_err(|error| failed(&mount.target, &error))?);
         }
     }
     Ok(opened)
-}
-
-fn open_image(layers: &[PathBuf], subpath: &str, scratch: &Path) -> io::Result<OwnedFd> {
-    // An overlay without a writable layer needs at least two layers.
-    if let [only] = layers {
-        return open_source(only, subpath, false);
-    }
-    let (upper, work) = (PathBuf::new(), PathBuf::new());
-    mount_overlay(
-        &OverlayDirs { layers: layers.to_vec(), upper, work, is_durable: false, target: scratch.to_owned() },
-        None,
-        &[],
-    )?;
-    let source = open_source(scratch, subpath, false);
-    unmount(scratch, UnmountFlags::DETACH)?;
-    source
 }
 
 /// Creates a bind mount of a file or directory. `subpath` cannot escape from `base`.
@@ -165,17 +150,14 @@ fn open_source(base: &Path, subpath: &str, is_recursive: bool) -> io::Result<Own
         let within = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
         source = paths::retry_interrupted(|| openat2(&source, subpath, HANDLE, Mode::empty(), within))?;
     }
-    let mut flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
-    flags.set(OpenTreeFlags::AT_RECURSIVE, is_recursive);
-    Ok(open_tree(source, "", flags)?)
+    clone_tree(&source, is_recursive)
 }
 
 /// Attaches a mount in the new root.
 fn attach(mount: &Mount, source: &OwnedFd) -> io::Result<()> {
     let is_directory = FileType::from_raw_mode(fstat(source)?.st_mode) == FileType::Directory;
     let (target, _) = paths::open_mount_point(Path::new(&mount.target), is_directory)?;
-    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
-    move_mount(source.as_fd(), "", target.as_fd(), "", flags)?;
+    move_tree(source, &target)?;
     let is_image = matches!(mount.source, MountSource::Layers { .. });
     match mount.access {
         MountAccess::Writable if !is_image => Ok(()),
