@@ -178,9 +178,7 @@ impl<'a> CoveredCopy<'a> {
         }
         all.insert(self.id, self);
     }
-}
 
-impl CoveredCopy<'_> {
     pub(super) fn policy_text(&self) -> &str {
         policy_text(&self.spec.labels, &self.claim.target)
     }

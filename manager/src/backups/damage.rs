@@ -1,11 +1,10 @@
 //! Stores the damage that any read has met.
 
-use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
 use skep_proto::model::{Moment, NodeId};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind, BackupJobPhase};
 
-use super::jobs;
+use super::jobs::{self, short};
 use crate::store::{Change, State};
 
 /// Like [`jobs::after_report`]. Also stores the findings of the node, and tells the user of the job.
@@ -78,10 +77,6 @@ fn edit(state: &State, changes: &mut Vec<Change>, backup: &str, update: impl Fn(
 
 fn records(changes: &mut [Change]) -> impl Iterator<Item = &mut Record> {
     changes.iter_mut().filter_map(|it| if let Change::SetBackupRecord(it) = it { it.record.as_mut() } else { None })
-}
-
-fn short(text: &str) -> String {
-    shorten(text, REASON_BYTES_MAX).into_owned()
 }
 
 fn apply(status: &mut pb::RepositoryStatus, findings: &pb::RepositoryFindings) {

@@ -20,10 +20,6 @@ const ENDED_KEPT: Duration = Duration::from_secs(10 * 60);
 /// The same for a restore, whose client also waits for services that may need long to start.
 const RESTORE_KEPT: Duration = Duration::from_secs(24 * 3600);
 
-pub(super) fn epoch(state: &State) -> u64 {
-    state.cluster().map_or(0, |cluster| cluster.epoch.0)
-}
-
 /// Returns a queued job without volumes.
 pub(super) fn new_job(state: &State, kind: Kind, node: NodeId, now: Moment, seed: &mut Seed) -> pb::BackupJob {
     pb::BackupJob {
@@ -31,7 +27,7 @@ pub(super) fn new_job(state: &State, kind: Kind, node: NodeId, now: Moment, seed
         kind: kind.into(),
         node: node.to_bytes(),
         node_name: state.node(node).map(|node| node.description.hostname.clone()).unwrap_or_default(),
-        epoch: epoch(state),
+        epoch: state.epoch_of_claims(),
         started_at: now.0,
         ..Default::default()
     }
@@ -66,7 +62,8 @@ pub(super) fn advance(state: &State, now: Moment, silent: &BTreeSet<String>) -> 
         let kept = if job.kind() == Kind::Restore { RESTORE_KEPT } else { ENDED_KEPT };
         let is_old = job.has_ended() && Duration::from_millis(now.0.abs_diff(job.ended_at)) > kept;
         let is_expired = is_old && !super::unattended::is_veto(state, job);
-        let gives_way = job.is_scheduled && (job.epoch != epoch(state) || backups(job).any(|it| urgent.contains(it)));
+        let gives_way =
+            job.is_scheduled && (job.epoch != state.epoch_of_claims() || backups(job).any(|it| urgent.contains(it)));
         if is_expired || gives_way {
             steps.push(vec![Change::remove_backup(Record::Job(job.clone()))]);
         } else if let Some(error) = obstacle(state, job, silent).filter(|_| !job.has_ended()) {
@@ -112,7 +109,7 @@ fn obstacle(state: &State, job: &pb::BackupJob, silent: &BTreeSet<String>) -> Op
     let returned = former.filter_map(|id| state.node(NodeId::from_bytes(id).ok()?)).find(|node| node.has_contact());
     if !job.error.is_empty() {
         Some(job.error.clone())
-    } else if job.epoch != epoch(state) {
+    } else if job.epoch != state.epoch_of_claims() {
         Some("the managers were restored meanwhile".to_owned())
     } else if Handover::Restore(job).is_committed() && state.node(job.node_id()).is_some() {
         let is_lost = job.phase() == Phase::Binding && silent.contains(&job.id);
@@ -243,7 +240,7 @@ pub(super) fn with_state_copies(state: &State, job: &pb::BackupJob) -> pb::Backu
     shown
 }
 
-fn short(text: &str) -> String {
+pub(super) fn short(text: &str) -> String {
     shorten(text, REASON_BYTES_MAX).into_owned()
 }
 

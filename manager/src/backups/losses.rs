@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::{image_volume_path, is_path, source_text};
 use skep_proto::model::data_mark::{DataContent, DataMark, DataMarks};
-use skep_proto::model::{DesiredState, Moment, Node, NodeId, NodeState, Service, Slot, Task};
+use skep_proto::model::{Moment, Node, NodeId, NodeState, Service, Slot, Task};
 use skep_proto::pb;
 
 use super::coverage::{covered, update_records};
 use super::rebind::{data_id, is_absent_from, is_dispensable};
+use crate::data::stop_task;
 use crate::requests::check_slots;
 use crate::store::{Change, DataClaim, State};
 
@@ -108,11 +109,10 @@ impl<'a> RestoredSwarm<'a> {
                 let hostname = node.description.hostname.clone();
                 claims.push(DataClaim { node: node.id, hostname, mark: DataMark::default(), ..claim.clone() });
                 let is_left = |task: &&Task| task.is_live() && task.node == Some(claim.node);
-                tasks.extend(self.0.slot(service.id, claim.slot).filter(is_left).map(|it| (it.id, it.meta.version)));
+                tasks.extend(self.0.slot(service.id, claim.slot).filter(is_left).map(|it| (it.id, it)));
             }
         }
-        let stop = |(task, if_version)| Change::SetDesired { task, if_version, desired: DesiredState::Shutdown };
-        tasks.into_iter().map(stop).chain([Change::SetDataClaims(claims)]).collect()
+        tasks.into_values().map(stop_task).chain([Change::SetDataClaims(claims)]).collect()
     }
 
     /// Returns what is not back. `failures` has the reason for each record whose restore has failed.

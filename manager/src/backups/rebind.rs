@@ -11,7 +11,7 @@ use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobPhase as Phase};
 
 use super::coverage::policy_at;
-use super::jobs::{ended, epoch, put};
+use super::jobs::{ended, put};
 use super::{lost_copies, safety};
 use crate::data::mark_on;
 use crate::requests::{Handover, check_room};
@@ -165,7 +165,7 @@ fn commit(state: &State, job: &pb::BackupJob, now: Moment) -> Option<Vec<Change>
             mark,
             is_shared: false,
             since: if has_rank { old.since + 1 } else { state.index() },
-            epoch: epoch(state),
+            epoch: state.epoch_of_claims(),
             replaces: old.mark.id.or(old.replaces),
             lost_at: Moment(0),
             ..old.clone()

@@ -122,12 +122,8 @@ impl LostNode {
         let read = covered(state).into_values().filter(|it| it.claims.is_empty() && self.ids.contains(&it.claim.node));
         let read = read.filter(|it| self.stack.as_ref().is_none_or(|stack| it.claim.stack == *stack));
         let records = written.chain(read.map(|it| it.id)).filter_map(|id| state.backup_of_data(id));
-        records
-            .filter(|it| it.saved_at().is_some())
-            .map(|it| it.name.clone())
-            .collect::<BTreeSet<_>>()
-            .into_iter()
-            .collect()
+        let names: BTreeSet<&String> = records.filter(|it| it.saved_at().is_some()).map(|it| &it.name).collect();
+        names.into_iter().cloned().collect()
     }
 }
 

@@ -112,7 +112,7 @@ impl RestoredSwarm<'_> {
     /// Returns the volumes that a restore has brought back since the managers were restored.
     #[must_use]
     pub fn restored_volumes(self) -> Vec<pb::VolumeBackup> {
-        let epoch = super::jobs::epoch(self.0);
+        let epoch = self.0.epoch_of_claims();
         let claims = self.0.claims().iter().filter(|it| it.epoch == epoch && it.replaces.is_some());
         let ids: BTreeSet<_> = claims.filter_map(|claim| claim.mark.id).collect();
         ids.into_iter().filter_map(|id| self.0.backup_of_data(id)).cloned().collect()

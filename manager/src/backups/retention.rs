@@ -10,7 +10,6 @@ use skep_proto::model::backup_policy::{
     BackupPolicy, CaptureMode, Retention, policy_text, split_command, written_keep,
 };
 use skep_proto::model::data::source_text;
-use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Service, ServiceSpec};
 use skep_proto::pb;
 
@@ -43,9 +42,8 @@ fn written_by<'a>(users: impl Iterator<Item = (&'a ServiceSpec, &'a str)>) -> Wr
 /// Returns whether a rollback has given a service its labels.
 fn is_rolled_back(state: &State, service: &Service) -> bool {
     let spec = &service.spec;
-    let stack = stack_of(&spec.labels).and_then(|name| state.stack(name)).filter(|(_, stack)| stack.is_rollback());
-    let restored =
-        stack.and_then(|(_, stack)| pb::StackSnapshot::decode(stack.revisions.last()?.snapshot.clone()).ok());
+    let stack = state.stack_of_service(service).filter(|stack| stack.is_rollback());
+    let restored = stack.and_then(|stack| pb::StackSnapshot::decode(stack.revisions.last()?.snapshot.clone()).ok());
     let is_own = |it: &pb::ServiceSpec| it.name == spec.name.as_str() && it.labels == spec.labels;
     service.history.restores.is_some() || restored.is_some_and(|it| it.services.iter().any(is_own))
 }

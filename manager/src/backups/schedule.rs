@@ -6,7 +6,6 @@ use std::time::Duration;
 use skep_proto::model::backup::HOLDER_FULL;
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode};
 use skep_proto::model::{Moment, Node, NodeId, NodeState, Seed, Task};
-use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind};
 
 use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, update_records};
@@ -77,7 +76,7 @@ pub(super) fn plan(state: &State, now: Moment, check_period: Duration, mut seed:
             transactions.push(ended(state, job, now));
         } else if *count < NODE_JOBS_MAX {
             *count += 1;
-            transactions.push(vec![Change::put_backup(Record::Job(job))]);
+            transactions.push(put(job));
         }
     }
     transactions

@@ -18,7 +18,6 @@ use skep_proto::model::{Availability, DAEMON_LOST, Moment, Node, NodeState, Serv
 use skep_proto::pb;
 
 use super::coverage::{covered, is_coverable, policy_at};
-use super::jobs::epoch;
 use super::rebind::is_dispensable;
 use super::recovery::{LostNode, longest_fence};
 use super::removal::CANCELLED;
@@ -204,7 +203,7 @@ impl<'a> LostStack<'a> {
             let snapshot = found.snapshots.iter().find(|it| it.id == *id && it.backup == volume.backup)?;
             let copy = copies.values().find(|it| volume.replaced_ids.contains(&it.id.get()));
             let policy = copy.map(|it| it.policy.clone()).unwrap_or_default();
-            let restored = (snapshot.epoch != epoch(state)).then_some(Hold::Restored);
+            let restored = (snapshot.epoch != state.epoch_of_claims()).then_some(Hold::Restored);
             restored.or_else(|| self.staleness(&volume.source, Moment(snapshot.created_at), &policy))
         });
         let gap = plan.gaps.first().map(|text| text.split_once("; ").map_or(text.as_str(), |(fact, _)| fact));

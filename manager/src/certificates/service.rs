@@ -11,7 +11,6 @@ use tonic::{Request, Response, Status};
 use super::run::{default_directory, wait_for_edges, write};
 use super::settings::AcmeChoice;
 use super::{CertificateCallError, attempts, schedule, settings};
-use crate::caller::Caller;
 use crate::store::{Store, Topics};
 use crate::sys;
 
@@ -26,7 +25,7 @@ pub(crate) struct CertificateService(pub(crate) Store);
 
 impl CertificateService {
     fn on_manager<T>(&self, request: Request<T>) -> Result<T, Status> {
-        Caller::of(request.extensions()).require_manager(&self.0.read())?;
+        self.0.require_manager(&request)?;
         Ok(request.into_inner())
     }
 

@@ -5,24 +5,13 @@ use skep_proto::model::cache::CACHE_LABEL;
 use skep_proto::model::data::{image_volume_path, is_path, source_text};
 use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{
-    Availability, DataKind, Mode, Moment, NodeId, NodeState, Service, ServiceId, ServiceSpec, Slot, TaskId, TaskSpec,
-};
+use skep_proto::model::{Availability, DataKind, Mode, Moment, NodeId, NodeState, Service, ServiceSpec, Slot, TaskId};
 
 use super::{DataClaim, DataNeed, DataTie, DataView, TieCause, mark_on};
 use crate::store::State;
 
 /// Maximum number of sources that the list of a node's data names.
 const LISTED_MAX: usize = 10;
-
-/// The data of one revision of a service, for messages.
-#[derive(Clone, Copy)]
-pub(crate) struct DataStory<'a> {
-    pub(crate) state: &'a State,
-    pub(crate) view: DataView<'a>,
-    pub(crate) spec: &'a ServiceSpec,
-    pub(crate) task: &'a TaskSpec,
-}
 
 /// What a slot waits for.
 struct Wait {
@@ -72,12 +61,7 @@ pub(super) fn cache_cure(state: &State, spec: &ServiceSpec) -> String {
     }
 }
 
-impl<'a> DataStory<'a> {
-    /// Returns the story of a spec that a service has, or is about to get.
-    pub(crate) fn of_spec(state: &'a State, id: ServiceId, spec: &'a ServiceSpec) -> Self {
-        Self { state, view: DataView::of_spec(state, id, spec), spec, task: &spec.task }
-    }
-
+impl<'a> DataView<'a> {
     /// Returns the service that has this name before the change.
     pub(super) fn live(&self) -> Option<&'a Service> {
         self.state.service_by_name(self.spec.name.as_str()).map(AsRef::as_ref)
@@ -106,7 +90,7 @@ impl<'a> DataStory<'a> {
     /// Returns a message if a slot cannot start because of its data. `replaced` is the task that the
     /// slot's next task replaces.
     pub(crate) fn reason(&self, slot: Slot, replaced: Option<TaskId>) -> Option<String> {
-        let ties = self.view.ties(slot);
+        let ties = self.ties(slot);
         let wait = ties.iter().find_map(|tie| self.wait_for_tie(tie));
         let wait = wait.or_else(|| self.wait_by_name(slot, replaced, &ties))?;
         let is_rival = ties.iter().any(|tie| matches!(tie.cause, TieCause::Rival(_)));
@@ -192,13 +176,13 @@ impl<'a> DataStory<'a> {
         let stale = stale.unwrap_or_default();
         let is_full = |node: NodeId| {
             let others =
-                self.state.tasks_on(node).filter(|it| it.service == self.view.id && it.is_live() && it.slot != slot);
+                self.state.tasks_on(node).filter(|it| it.service == self.id && it.is_live() && it.slot != slot);
             self.task.placement.max_replicas_per_node.is_some_and(|limit| others.count() >= limit as usize)
         };
         holders
             .filter(is_usable)
             .filter(|node| !is_full(*node))
-            .find(|node| !stale.contains(node) && self.view.has_files_for(slot, *node, source))
+            .find(|node| !stale.contains(node) && self.has_files_for(slot, *node, source))
     }
 
     fn wait_for_node(&self, node: NodeId, hostname: &str, source: &str) -> Option<Wait> {
@@ -206,8 +190,7 @@ impl<'a> DataStory<'a> {
         let mut cures = vec![cure.to_owned()];
         let can_move = !is_path(source) && image_volume_path(source).is_none();
         if can_move && self.state.node(node).is_some_and(|node| node.has_contact()) {
-            let from =
-                self.view.local_holders(source).nth(1).map(|_| format!(" --from {hostname}")).unwrap_or_default();
+            let from = self.local_holders(source).nth(1).map(|_| format!(" --from {hostname}")).unwrap_or_default();
             cures.push(format!("move the data with `skep volume move {}{from} --to NODE`", source.escape_debug()));
         }
         let subject = format!("node {hostname}, which has {} and {what}", source_text(source));
@@ -294,9 +277,8 @@ impl<'a> DataStory<'a> {
     /// Describes the wait for a source that the slot finds by its name.
     fn wait_by_name(&self, slot: Slot, replaced: Option<TaskId>, ties: &[DataTie<'_>]) -> Option<Wait> {
         let is_tied = |source: &str| ties.iter().any(|tie| tie.source == source);
-        let untied = || self.view.common_mounts().filter(|(_, source)| !is_tied(source));
-        let lost: Vec<&DataClaim> =
-            untied().flat_map(|(mount, source)| self.view.lost_claims(&mount, &source)).collect();
+        let untied = || self.common_mounts().filter(|(_, source)| !is_tied(source));
+        let lost: Vec<&DataClaim> = untied().flat_map(|(mount, source)| self.lost_claims(&mount, &source)).collect();
         let wait_for_partner = |claim: &DataClaim| {
             let is_written = untied().any(|(mount, source)| mount.is_written && source == claim.source);
             Some(Wait { may_end: is_written, ..self.wait_for_lost(claim)? })
@@ -304,12 +286,12 @@ impl<'a> DataStory<'a> {
         if let Slot::Node(node) = slot {
             return wait_for_partner(lost.into_iter().find(|claim| claim.node == node)?);
         }
-        if let Some((node, source)) = self.view.home(slot, replaced) {
+        if let Some((node, source)) = self.home(slot, replaced) {
             let here = lost.into_iter().find(|claim| claim.node == node);
             let away = self.wait_for_node(node, &name_of(self.state, node), &source).filter(|_| !is_tied(&source));
             return away.or_else(|| wait_for_partner(here?));
         }
-        let needs = self.view.needs(None);
+        let needs = self.needs(None);
         let is_away =
             |need: &&DataNeed| !is_tied(&need.source) && need.nodes.iter().all(|it| self.absence(*it).is_some());
         if let Some((need, node)) =

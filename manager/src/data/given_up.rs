@@ -6,14 +6,19 @@
 use std::collections::BTreeSet;
 
 use skep_proto::model::data_mark::CopyEvents;
-use skep_proto::model::{DesiredState, NodeId, ServiceId, Slot};
+use skep_proto::model::{DesiredState, NodeId, ServiceId, Slot, Task};
 use skep_proto::pb::BackupTargetMode;
 
 use super::DataClaim;
 use crate::store::{Change, State};
 
+/// Returns the change that stops a task.
+pub(crate) fn stop_task(task: &Task) -> Change {
+    Change::SetDesired { task: task.id, if_version: task.meta.version, desired: DesiredState::Shutdown }
+}
+
 impl State {
-    pub(super) fn epoch_of_claims(&self) -> u64 {
+    pub(crate) fn epoch_of_claims(&self) -> u64 {
         self.cluster().map_or(0, |cluster| cluster.epoch.0)
     }
 
@@ -50,9 +55,7 @@ impl State {
     /// Returns the changes that stop the placed tasks of these slots.
     pub(super) fn stop_tasks_of(&self, slots: impl Iterator<Item = (ServiceId, Slot)>) -> Vec<Change> {
         let tasks = BTreeSet::from_iter(slots).into_iter().flat_map(|(service, slot)| self.slot(service, slot));
-        let desired = DesiredState::Shutdown;
-        let placed = tasks.filter(|task| task.is_live() && task.holds_resources());
-        placed.map(|task| Change::SetDesired { task: task.id, if_version: task.meta.version, desired }).collect()
+        tasks.filter(|task| task.is_live() && task.holds_resources()).map(stop_task).collect()
     }
 
     /// Returns the copies whose newest claim is from an earlier epoch.

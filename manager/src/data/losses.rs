@@ -10,7 +10,7 @@ use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
 use skep_proto::model::{DataKind, Mode, Mount, MountKind, ServiceSpec, Slot, UpdateState};
 use skep_proto::pb::{self, DataChoice};
 
-use super::explain::{DataStory, cache_cure, name_of, place_of};
+use super::explain::{cache_cure, name_of, place_of};
 use super::overlap::holds_state;
 use super::rebind::has_placed_task;
 use super::tie::is_same_path;
@@ -54,24 +54,24 @@ pub(super) fn is_on_server(mount: &Mount) -> bool {
     options.driver_options.get("type").is_some_and(|it| is_shared_filesystem(it))
 }
 
-impl<'a> DataStory<'a> {
+impl<'a> DataView<'a> {
     /// Returns what the service would lose. `has_image_volume` says that its image has an unmounted `VOLUME`.
     /// `is_shared` says whether another service mounts a source, and so could fill it first.
     pub(super) fn losses(&self, has_image_volume: bool, is_shared: &dyn Fn(&str) -> bool) -> Vec<DataLoss> {
         let has_data = self.state.claims().of_service(&self.spec.name.folded()).any(DataClaim::is_filled);
-        if !has_data || self.view.may_leave_data() {
+        if !has_data || self.may_leave_data() {
             return Vec::new();
         }
         let slots: BTreeSet<Slot> = self.slots().into_iter().collect();
         let mut all = Vec::new();
         let mut decided = BTreeSet::new();
         for slot in &slots {
-            for (mount, target) in self.view.written_targets() {
-                let source = self.view.source_in(&mount, *slot);
-                let Some(old) = self.view.replaced_claim(&source, target, *slot) else { continue };
+            for (mount, target) in self.written_targets() {
+                let source = self.source_in(&mount, *slot);
+                let Some(old) = self.replaced_claim(&source, target, *slot) else { continue };
                 decided.insert((*slot, Path::new(target)));
                 let order = if self.spec.update.start_first { ", for which it stops first once" } else { "" };
-                all.extend(match self.view.can_hand_over(old) && !is_shared(&source) {
+                all.extend(match self.can_hand_over(old) && !is_shared(&source) {
                     true => Some(DataLoss::new(
                         format!("a copy of its {} in {}{order}", source_text(&old.source), source_text(&source)),
                         None,
@@ -108,10 +108,10 @@ impl<'a> DataStory<'a> {
 
     /// Returns the volumes on file servers that the service writes, and would lose. They have no claims.
     pub(super) fn left_servers(&self) -> Vec<DataLoss> {
-        let is_storage = |it: &Mount| is_on_server(it) || is_path(&it.source) || self.view.is_filled(&it.source);
+        let is_storage = |it: &Mount| is_on_server(it) || is_path(&it.source) || self.is_filled(&it.source);
         let mounts = &self.task.container.mounts;
         let is_kept = |old: &Mount| mounts.iter().any(|it| is_same_path(&it.target, &old.target) && is_storage(it));
-        let is_data = |old: &Mount| is_on_server(old) && !old.read_only && !self.view.is_cache(&old.target);
+        let is_data = |old: &Mount| is_on_server(old) && !old.read_only && !self.is_cache(&old.target);
         let loss = |old: &Mount| {
             let at = old.target.escape_debug();
             let message = format!("no data at {at}, while it is in {} on a file server", source_text(&old.source));
@@ -136,7 +136,7 @@ impl<'a> DataStory<'a> {
                 let mut mounts = view.written_targets().filter(|(_, at)| is_same_path(at, target));
                 mounts.next().map(|(mount, _)| view.source_in(&mount, old.slot))
             };
-            is_updating && !before.writes_data_of(old) && source(&before) == source(&self.view)
+            is_updating && !before.writes_data_of(old) && source(&before) == source(self)
         };
         claims.map(with_path).filter(|(old, at)| !is_continued(old, at)).collect()
     }
@@ -147,13 +147,13 @@ impl<'a> DataStory<'a> {
             matches!(spec.mode, Mode::Replicated { replicas: 2.. })
                 || spec.autoscale.as_ref().is_some_and(|it| it.max_replicas > 1)
         };
-        let (state, view) = (self.state, self.view);
-        if !allows_several(self.spec) || self.live().is_some_and(|it| allows_several(&it.spec)) || view.may_leave_data()
+        let state = self.state;
+        if !allows_several(self.spec) || self.live().is_some_and(|it| allows_several(&it.spec)) || self.may_leave_data()
         {
             return Vec::new();
         }
         let is_abandoned =
-            |(old, at): &(&DataClaim, &str)| state.has_image_volume(old) && !view.covers(at) && !view.is_cache(at);
+            |(old, at): &(&DataClaim, &str)| state.has_image_volume(old) && !self.covers(at) && !self.is_cache(at);
         let loss = |(old, at): (&DataClaim, &str)| {
             let message = format!("several replicas, which do not keep the data in {}", whereabouts(state, old));
             let cure = format!(
@@ -172,7 +172,7 @@ impl<'a> DataStory<'a> {
             [&self.live()?.spec.task.container, &self.task.container].map(|it| (&it.image, &it.image_digest));
         let declared = || image.paths.iter().chain(self.task.container.mounts.iter().map(|it| &it.target));
         let is_dropped = |path: &&str| old != new && !declared().any(|other| is_same_path(other, path));
-        let mut volumes = self.view.image_volumes().into_iter().filter(|_| self.view.claims_image_volumes());
+        let mut volumes = self.image_volumes().into_iter().filter(|_| self.claims_image_volumes());
         let (_, path) = volumes.find(|(_, path)| is_dropped(path))?;
         let path = path.escape_debug();
         let message = format!(
@@ -203,7 +203,7 @@ impl<'a> DataStory<'a> {
             whereabouts(state, old)
         );
         let node = if let Slot::Node(node) = old.slot { node } else { DataClaim::ANY_NODE };
-        let permit = Ok(vec![self.view.new_claim(source, target, old.slot, node)]);
+        let permit = Ok(vec![self.new_claim(source, target, old.slot, node)]);
         Some(DataLoss { message, cure: Some(self.cure(old, source)), permit })
     }
 
@@ -220,7 +220,7 @@ impl<'a> DataStory<'a> {
             if is_path(&old.source) { "by its absolute path" } else { "with \"name:\"" }
         );
         // A copy would overwrite the files that the source has.
-        if source.is_empty() || is_path(source) || self.view.is_filled(source) {
+        if source.is_empty() || is_path(source) || self.is_filled(source) {
             return again;
         }
         let writer =
@@ -237,12 +237,12 @@ impl<'a> DataStory<'a> {
 
     /// Returns what becomes of old data whose path gets no empty source, or `None` if it stays there.
     fn fate(&self, old: &DataClaim, target: &str, has_image_volume: bool) -> Option<DataLoss> {
-        let (state, view) = (self.state, self.view);
-        let mounts: Vec<_> = self.task.data_targets().chain(view.image_volumes()).collect();
-        let places: Vec<&str> = mounts.iter().filter(|(it, _)| view.is_mount_of(it, old)).map(|it| it.1).collect();
+        let state = self.state;
+        let mounts: Vec<_> = self.task.data_targets().chain(self.image_volumes()).collect();
+        let places: Vec<&str> = mounts.iter().filter(|(it, _)| self.is_mount_of(it, old)).map(|it| it.1).collect();
         let other = self.task.container.mounts.iter().find(|it| is_same_path(&it.target, target));
         let is_anonymous = image_volume_path(&old.source).is_some();
-        let is_cache = matches!(other, Some(Mount { kind: MountKind::Tmpfs(_), .. })) || view.is_cache(target);
+        let is_cache = matches!(other, Some(Mount { kind: MountKind::Tmpfs(_), .. })) || self.is_cache(target);
         // The client says so itself if files that travel with the stack take the place of a relative path.
         let travels = matches!(other, Some(Mount { kind: MountKind::Image, .. })) && !self.has_named(&old.source);
         if travels
@@ -253,14 +253,14 @@ impl<'a> DataStory<'a> {
         }
         let (at, place) = (target.escape_debug(), whereabouts(state, old));
         // A `VOLUME` of the image that the service writes already lies at another path.
-        let is_data = !self.may_be_settings(old, target) || (has_image_volume && view.image_volumes().is_empty());
+        let is_data = !self.may_be_settings(old, target) || (has_image_volume && self.image_volumes().is_empty());
         let again = |cure: &str| is_data.then(|| cure.to_owned());
         if let Some(moved) = places.first() {
             let message = format!("{place} at {}, and not at {at}, where it has written it", moved.escape_debug());
             return Some(DataLoss::new(message, again("mount it at its old path")));
         }
         let next = mounts.iter().find(|(it, at)| is_same_path(at, target) && image_volume_path(&it.source).is_none());
-        let Some(source) = next.map(|(mount, _)| view.source_on(mount, old.slot, old.node, &old.hostname)) else {
+        let Some(source) = next.map(|(mount, _)| self.source_on(mount, old.slot, old.node, &old.hostname)) else {
             // The managers cannot look into a volume on a file server.
             let is_remote = other.is_some_and(|it| matches!(it.kind, MountKind::Volume(_)) && !it.source.is_empty());
             let is_of_image = mounts.iter().any(|(_, at)| is_same_path(at, target));
@@ -273,7 +273,7 @@ impl<'a> DataStory<'a> {
         let text = source_text(&source);
         if let Some(message) = self.return_to(&source, old, target) {
             let cure = match is_anonymous {
-                true if view.can_hand_over(old) => {
+                true if self.can_hand_over(old) => {
                     "mount a volume with a new name there, which gets a copy of the present files".to_owned()
                 }
                 true => "first save the writes that you need".to_owned(),
@@ -286,7 +286,7 @@ impl<'a> DataStory<'a> {
             return Some(DataLoss::new(message, again(&cure).filter(|_| !is_decided)));
         }
         // The user has copied the data, or has chosen a source that the service only reads.
-        let cure = again(&self.cure(old, &source)).filter(|_| !view.is_filled(&source));
+        let cure = again(&self.cure(old, &source)).filter(|_| !self.is_filled(&source));
         Some(DataLoss::new(format!("{text} at {at}, while its earlier data stays in {place}"), cure))
     }
 
@@ -314,12 +314,12 @@ impl<'a> DataStory<'a> {
             Some(live) => is_stopped(&live.spec) && !is_stopped(self.spec),
             None => true,
         };
-        let slots = if self.view.writes_data() && !self.view.may_leave_data() { self.slots() } else { Vec::new() };
+        let slots = if self.writes_data() && !self.may_leave_data() { self.slots() } else { Vec::new() };
         slots.into_iter().filter(is_due).filter_map(|slot| self.lost_in(slot)).collect()
     }
 
     fn lost_in(&self, slot: Slot) -> Option<DataLoss> {
-        let lost: Vec<_> = self.view.ties(slot).into_iter().filter(|tie| tie.nodes.is_empty()).collect();
+        let lost: Vec<_> = self.ties(slot).into_iter().filter(|tie| tie.nodes.is_empty()).collect();
         let message = lost.iter().find_map(|tie| {
             let text = source_text(&tie.source);
             match tie.cause {
@@ -331,7 +331,7 @@ impl<'a> DataStory<'a> {
                 }
                 TieCause::Claim(old) if self.state.is_given_up(old) => None,
                 TieCause::Claim(old) => {
-                    let kind = self.view.kind(old.node, &old.source).filter(|_| !is_path(&old.source));
+                    let kind = self.kind(old.node, &old.source).filter(|_| !is_path(&old.source));
                     let fate = if kind == Some(DataKind::Missing) { "was removed" } else { "is gone" };
                     Some(format!("new data, because its {text} on node {} {fate}", old.hostname))
                 }
@@ -353,13 +353,13 @@ impl<'a> DataStory<'a> {
     /// Returns why a running service would stop for a task that no node can take, because its new
     /// sources are not where its data is.
     pub(super) fn split(&self) -> Option<String> {
-        let live = self.live().filter(|_| !self.view.may_leave_data())?;
+        let live = self.live().filter(|_| !self.may_leave_data())?;
         let task = self.state.tasks_of(live.id).find(|task| task.is_live() && task.holds_resources())?;
-        let (home, kept) = self.view.home(task.slot, None).filter(|(home, _)| task.node == Some(*home))?;
+        let (home, kept) = self.home(task.slot, None).filter(|(home, _)| task.node == Some(*home))?;
         let node = self.state.node(home)?;
-        let ties = self.view.ties(task.slot);
+        let ties = self.ties(task.slot);
         let elsewhere = ties.iter().find(|tie| !tie.nodes.is_empty() && !tie.nodes.contains(&home));
-        let needs = self.view.needs(Some(home));
+        let needs = self.needs(Some(home));
         // The slot waits for data that it has used, so a namesake on another node does not matter.
         let is_claimed =
             |source: &str| ties.iter().any(|it| it.source == source && matches!(it.cause, TieCause::Claim(_)));

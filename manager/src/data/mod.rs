@@ -62,6 +62,7 @@ use skep_proto::model::{DataKind, DataMount, NodeId, Revision, Service, ServiceI
 
 pub use binding::{VolumeBinding, is_tied_to_data};
 pub(crate) use first_write::REPORT_WAIT;
+pub(crate) use given_up::stop_task;
 pub(crate) use identity::mark_on;
 pub use needs::{DataNeed, DataNeeds};
 use tie::{DataTie, TieCause, repository_of};

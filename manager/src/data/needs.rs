@@ -13,6 +13,7 @@ use skep_proto::model::{
     DataKind, DataMount, Moment, Node, NodeId, NodeState, Service, ServiceId, ServiceSpec, Slot, Task,
 };
 
+use super::rebind::has_placed_task;
 use super::{DataClaim, DataView};
 use crate::store::State;
 
@@ -89,9 +90,8 @@ impl State {
     /// not take their room.
     fn awaited_by_other_slots(&self, service: &Service, own: Slot) -> Vec<(NodeId, String)> {
         let name = service.spec.name.folded();
-        let is_placed =
-            |slot: Slot| self.slot(service.id, slot).last().is_some_and(|it| it.is_live() && it.holds_resources());
-        let slots = self.next_slots(service).into_iter().filter(|slot| *slot != own && !is_placed(*slot));
+        let slots =
+            self.next_slots(service).into_iter().filter(|slot| *slot != own && !has_placed_task(self, service, *slot));
         let claims = slots.flat_map(|slot| self.claims().of_slot(&name, slot)).filter(|claim| !claim.is_shared);
         let nodes = |claim: &DataClaim| Some((*self.nodes_with_data(claim).first()?, claim.source.clone()));
         claims.filter(|claim| self.claimant(claim).is_some()).filter_map(nodes).collect()

@@ -6,7 +6,7 @@ use skep_proto::model::data::source_text;
 use skep_proto::model::{DataKind, DataMount, Node, Service, Slot, Task};
 use skep_proto::pb::{self, DataChoice};
 
-use super::explain::{DataStory, name_of};
+use super::explain::name_of;
 use super::{DataClaim, DataTie, DataView, TieCause, mark_on};
 use crate::store::{Change, State};
 
@@ -29,9 +29,8 @@ pub(crate) fn rebind(
 ) -> Result<(Vec<Change>, Vec<String>), String> {
     let choice = request.choice();
     let view = DataView::of(state, service, service.current());
-    let story = DataStory { state, view, spec: &service.spec, task: &service.current().task };
-    let (slots, is_waiting) = chosen_slots(&story, service, request, node)?;
-    let results = slots.iter().map(|slot| story.new_claims(*slot, choice, node));
+    let (slots, is_waiting) = chosen_slots(&view, service, request, node)?;
+    let results = slots.iter().map(|slot| view.new_claims(*slot, choice, node));
     let (found, failed): (Vec<_>, Vec<_>) = results.partition(Result::is_ok);
     // The chosen node may have the copies of only some slots. The others keep waiting.
     let is_enough = choice == DataChoice::UseCopy && !found.is_empty();
@@ -62,22 +61,22 @@ fn stop_former_tasks(state: &State, claims: &[DataClaim]) -> Vec<Change> {
 /// Returns the slots that a request means, and whether they wait. A slot that runs can only change to
 /// a copy that the user names.
 fn chosen_slots(
-    story: &DataStory<'_>,
+    view: &DataView<'_>,
     service: &Service,
     request: &pb::RebindDataRequest,
     node: Option<&Node>,
 ) -> Result<(Vec<Slot>, bool), String> {
-    let mut slots = story.slots();
-    slots.extend(story.state.tasks_of(service.id).filter(|task| task.is_live()).map(|task| task.slot));
+    let mut slots = view.slots();
+    slots.extend(view.state.tasks_of(service.id).filter(|task| task.is_live()).map(|task| task.slot));
     slots.sort();
     slots.dedup();
     slots.retain(|slot| match slot {
         Slot::Replica(number) => request.slot == 0 || request.slot == *number,
         Slot::Node(own) => node.is_none_or(|node| node.id == *own),
     });
-    let runs = |slot: Slot| has_placed_task(story.state, service, slot);
+    let runs = |slot: Slot| has_placed_task(view.state, service, slot);
     let waiting: Vec<Slot> =
-        slots.iter().copied().filter(|it| !runs(*it) && story.reason(*it, None).is_some()).collect();
+        slots.iter().copied().filter(|it| !runs(*it) && view.reason(*it, None).is_some()).collect();
     match (waiting.is_empty(), &slots[..]) {
         (false, _) => Ok((waiting, true)),
         (true, [_]) if request.choice() == DataChoice::UseCopy && node.is_some() => Ok((slots, false)),
@@ -97,7 +96,7 @@ fn sentence(state: &State, claim: &DataClaim) -> String {
     format!("{}{slot} {what} {}{}", claim.service, source_text(&claim.source), node.unwrap_or_default())
 }
 
-impl<'a> DataStory<'a> {
+impl<'a> DataView<'a> {
     /// Returns the claims that let a slot start. The error says why no node is suitable.
     pub(super) fn new_claims(
         &self,
@@ -105,12 +104,12 @@ impl<'a> DataStory<'a> {
         choice: DataChoice,
         node: Option<&Node>,
     ) -> Result<Vec<DataClaim>, String> {
-        let ties = self.view.ties(slot);
+        let ties = self.ties(slot);
         let node = self.choose_node(slot, &ties, choice, node)?;
         let mut claims = Vec::new();
         for open in self.open_sources(slot, &ties, node) {
-            let mut claim = self.view.new_claim(&open.source, open.target, slot, node.id);
-            if self.view.has_files_for(slot, node.id, &open.source) {
+            let mut claim = self.new_claim(&open.source, open.target, slot, node.id);
+            if self.has_files_for(slot, node.id, &open.source) {
                 claim.mark = mark_on(node, &open.source).unwrap_or_default();
             }
             match ties.iter().find(|tie| tie.target == open.target).map(|tie| tie.cause) {
@@ -152,8 +151,8 @@ impl<'a> DataStory<'a> {
     /// Returns the sources of a slot whose data is not on a node.
     fn open_sources(&self, slot: Slot, ties: &[DataTie<'_>], node: &Node) -> Vec<OpenSource<'a>> {
         let is_there = |target: &str| ties.iter().any(|tie| tie.target == target && tie.nodes.contains(&node.id));
-        let open = self.view.written_targets().filter(|(_, target)| !is_there(target));
-        let source = |mount: &DataMount| self.view.source_on(mount, slot, node.id, "");
+        let open = self.written_targets().filter(|(_, target)| !is_there(target));
+        let source = |mount: &DataMount| self.source_on(mount, slot, node.id, "");
         let open = open.map(|(mount, target)| OpenSource { source: source(&mount), mount, target });
         // A node that reports identities gives none to a socket, a device or `/tmp`.
         let data = &node.description.data;
@@ -213,7 +212,7 @@ impl<'a> DataStory<'a> {
     fn is_shared_on(&self, slot: Slot, ties: &[DataTie<'_>], node: &Node) -> bool {
         self.open_sources(slot, ties, node).iter().all(|open| {
             let id = |node: &Node| mark_on(node, &open.source).and_then(|mark| mark.id);
-            let mut others = self.state.nodes().filter(|other| self.view.has_files(other.id, &open.source));
+            let mut others = self.state.nodes().filter(|other| self.has_files(other.id, &open.source));
             id(node).is_some() && others.all(|other| id(other) == id(node))
         })
     }
@@ -235,7 +234,7 @@ impl<'a> DataStory<'a> {
             return Err(format!("node {host} has no {}; create it first", source_text(&open.source)));
         }
         let Some(first) = open.first() else { return Err(format!("it writes no data that node {host} lacks")) };
-        match (choice, open.iter().find(|it| self.view.has_files_for(slot, node.id, &it.source))) {
+        match (choice, open.iter().find(|it| self.has_files_for(slot, node.id, &it.source))) {
             (DataChoice::UseCopy, None) => Err(format!(
                 "node {host} has no files in {}; put them there, or run `skep service start-empty {name}`",
                 source_text(&first.source)

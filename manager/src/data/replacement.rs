@@ -8,7 +8,6 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataMount, Service, ServiceId, ServiceSpec};
 use skep_proto::pb;
 
-use super::explain::DataStory;
 use super::losses::{DataLoss, is_provided_path, whereabouts};
 use super::review::{SpecChange, SpecOrigin};
 use super::tie::is_same_path;
@@ -77,12 +76,12 @@ pub(super) fn dropped_data<'a>(state: &'a State, change: &SpecChange<'_>, stack:
     dropped
 }
 
-impl DataStory<'_> {
+impl DataView<'_> {
     /// Returns the loss if this service is new, and takes the place of dropped data.
     pub(super) fn replacement(&self, change: &SpecChange<'_>, dropped: &[DroppedData<'_>]) -> Option<DataLoss> {
         let name = self.spec.name.folded();
         let mut former = self.state.former_services(stack_of(&self.spec.labels)?);
-        if self.live().is_some() || self.view.may_leave_data() || former.any(|it| it.name == name) {
+        if self.live().is_some() || self.may_leave_data() || former.any(|it| it.name == name) {
             return None;
         }
         let has_volume = change.image_volumes.contains(&name);
@@ -90,7 +89,7 @@ impl DataStory<'_> {
             let new = self.new_mount(old).or_else(|| self.new_image_volume(old, has_volume))?;
             Some((old.claim, new))
         });
-        let (old, (text, source)) = replaced.max_by_key(|(old, _)| self.view.is_twin(&old.target, old))?;
+        let (old, (text, source)) = replaced.max_by_key(|(old, _)| self.is_twin(&old.target, old))?;
         let message = format!(
             "{text}, while the data is in {}, which service {} leaves",
             whereabouts(self.state, old),
@@ -102,7 +101,7 @@ impl DataStory<'_> {
         };
         let cure = match change.origin {
             SpecOrigin::Files => Some(cure),
-            _ if !self.view.is_twin(&old.target, old) => None,
+            _ if !self.is_twin(&old.target, old) => None,
             _ => Some(format!("deploy with `skep stack deploy` if the files still have that service, or {cure}")),
         };
         Some(DataLoss::new(message, cure))
@@ -110,21 +109,21 @@ impl DataStory<'_> {
 
     /// Describes the mount that this service has in place of dropped data. Also returns its source.
     fn new_mount(&self, dropped: &DroppedData<'_>) -> Option<(String, String)> {
-        let (state, view, old) = (self.state, self.view, dropped.claim);
+        let (state, old) = (self.state, dropped.claim);
         let is_certain = dropped.is_certain && !self.spec.mode.is_job();
         let is_older = |it: &DataClaim| match it.state() {
             ClaimState::Abandoned => it.service == old.service,
             ClaimState::Left => it.stack == old.stack && it.left <= old.since,
             _ => false,
         };
-        view.written_targets().find_map(|(mount, target)| {
-            let source = view.source_in(&mount, FIRST);
-            let is_in_place = view.is_twin(target, old) || (is_certain && is_same_path(target, &old.target));
+        self.written_targets().find_map(|(mount, target)| {
+            let source = self.source_in(&mount, FIRST);
+            let is_in_place = self.is_twin(target, old) || (is_certain && is_same_path(target, &old.target));
             let is_unused = state.data_users(&source).all(|it| it.removing);
             let mut filled = state.claims().on_source(&source).filter(|it| it.is_filled()).peekable();
             let kind = match filled.peek() {
                 Some(_) => (is_in_place && filled.all(is_older)).then_some("the older data of"),
-                None if view.is_filled(&source) => None,
+                None if self.is_filled(&source) => None,
                 None if is_path(&source) => is_in_place.then_some("a new, perhaps empty"),
                 None => (is_in_place || (is_certain && is_unused)).then_some("a new, empty"),
             }?;
@@ -134,9 +133,9 @@ impl DataStory<'_> {
 
     /// Like [`Self::new_mount`], for a volume of the image. `has_volume` says that the image has one without a mount.
     fn new_image_volume(&self, dropped: &DroppedData<'_>, has_volume: bool) -> Option<(String, String)> {
-        let (view, old) = (self.view, dropped.claim);
-        let is_twin = view.is_twin(&old.target, old) && !view.covers(&old.target);
-        let is_new = has_volume && view.claims_image_volumes() && view.image_volumes().is_empty();
+        let old = dropped.claim;
+        let is_twin = self.is_twin(&old.target, old) && !self.covers(&old.target);
+        let is_new = has_volume && self.claims_image_volumes() && self.image_volumes().is_empty();
         let replaces =
             if is_new { is_twin || dropped.is_certain } else { is_twin && image_volume_path(&old.source).is_some() };
         (replaces && !self.spec.mode.is_job()).then(|| ("another volume from its image".to_owned(), String::new()))

@@ -11,7 +11,7 @@ use skep_proto::model::stack::{PRE_START_LABEL, stack_of};
 use skep_proto::model::{Mode, ServiceId, ServiceSpec};
 use skep_proto::pb;
 
-use super::explain::{DataStory, place_of};
+use super::explain::place_of;
 use super::losses::{DataLoss, is_provided_path, whereabouts};
 use super::overlap::{is_database, new_overlap};
 use super::replacement::dropped_data;
@@ -76,8 +76,8 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
     let adds_service = change.specs.iter().any(|(_, spec)| state.service_by_name(spec.name.as_str()).is_none());
     let dropped = stack.filter(|_| adds_service).map(|stack| dropped_data(state, change, stack)).unwrap_or_default();
     for (id, spec) in &change.specs {
-        let story = DataStory::of_spec(state, *id, spec);
-        reviewer.check_own_tasks(&story);
+        let view = DataView::of_spec(state, *id, spec);
+        reviewer.check_own_tasks(&view);
         let is_shared = |source: &str| {
             let planned = change.specs.iter().map(|(_, other)| *other);
             let mut others =
@@ -85,9 +85,9 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
             others.any(|other| other.task.data_mounts().any(|mount| mount.source == source))
         };
         let has_image_volume = change.image_volumes.contains(&spec.name.folded());
-        let mut losses = story.losses(has_image_volume, &is_shared);
-        losses.extend(story.left_servers());
-        for loss in story.scale_up() {
+        let mut losses = view.losses(has_image_volume, &is_shared);
+        losses.extend(view.left_servers());
+        for loss in view.scale_up() {
             match (change.origin, &loss.cure) {
                 // After a command, no task would wait for a decision, as it does for a changed mount.
                 (SpecOrigin::Command, Some(cure)) => {
@@ -96,14 +96,14 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
                 _ => losses.push(loss),
             }
         }
-        losses.extend(change.volume_paths.get(&spec.name.folded()).and_then(|it| story.undeclared_volume(it)));
+        losses.extend(change.volume_paths.get(&spec.name.folded()).and_then(|it| view.undeclared_volume(it)));
         // A client without flags gets a task that waits for its lost data.
         if change.origin == SpecOrigin::Files {
-            losses.extend(story.lost_data(change.allows_new_data(spec)));
+            losses.extend(view.lost_data(change.allows_new_data(spec)));
         }
-        losses.extend(story.replacement(change, &dropped));
+        losses.extend(view.replacement(change, &dropped));
         reviewer.decide(spec, losses);
-        reviewer.check_writers(&story);
+        reviewer.check_writers(&view);
     }
     reviewer.announce_removals();
     if let Some(stack) = stack.filter(|_| change.origin == SpecOrigin::Files) {
@@ -150,11 +150,11 @@ impl<'a> DataReviewer<'a> {
     }
 
     /// Refuses a spec whose tasks could not start, or would corrupt their own data.
-    fn check_own_tasks(&mut self, story: &DataStory<'_>) {
-        let overlap = || new_overlap(story.spec, story.live().map(|live| &live.spec));
-        let reason = story.split().or_else(|| overlap().filter(|_| !self.change.allows_second_writer));
+    fn check_own_tasks(&mut self, view: &DataView<'_>) {
+        let overlap = || new_overlap(view.spec, view.live().map(|live| &live.spec));
+        let reason = view.split().or_else(|| overlap().filter(|_| !self.change.allows_second_writer));
         if let Some(reason) = reason.filter(|_| self.change.origin != SpecOrigin::AutomaticRollback) {
-            self.refuse(story.spec, reason);
+            self.refuse(view.spec, reason);
         }
     }
 
@@ -199,9 +199,9 @@ impl<'a> DataReviewer<'a> {
     }
 
     /// Decides on the services that write data which a spec begins to write.
-    fn check_writers(&mut self, story: &DataStory<'a>) {
-        let (state, change, view) = (self.state, self.change, story.view);
-        let name = story.spec.name.folded();
+    fn check_writers(&mut self, view: &DataView<'a>) {
+        let (state, change) = (self.state, self.change);
+        let name = view.spec.name.folded();
         let is_declared = |other: &String| change.is_deploy() && change.declared.contains(other);
         for (mount, target) in view.written_targets() {
             let source = view.source_in(&mount, FIRST);
@@ -213,7 +213,7 @@ impl<'a> DataReviewer<'a> {
             };
             self.found.claims.extend(holds().filter(is_released).map(|hold| state.released(hold)));
             let is_held = holds().any(|it| it.service == name);
-            let is_writer = story.live().is_some_and(|live| {
+            let is_writer = view.live().is_some_and(|live| {
                 let view = DataView::of(state, live, live.current());
                 view.written_targets().any(|(mount, _)| view.source_in(&mount, FIRST) == source)
             });
@@ -223,14 +223,14 @@ impl<'a> DataReviewer<'a> {
             }
             for other in view.other_writers(&source, target, mount.is_per_slot) {
                 if !change.declared.contains(&other.claim.service) && !change.removed.contains(&other.claim.service) {
-                    self.decide_on_writer(story, &other);
+                    self.decide_on_writer(view, &other);
                 }
             }
         }
     }
 
-    fn decide_on_writer(&mut self, story: &DataStory<'a>, other: &OtherWriter<'_>) {
-        let (state, change, view, spec) = (self.state, self.change, story.view, story.spec);
+    fn decide_on_writer(&mut self, view: &DataView<'a>, other: &OtherWriter<'_>) {
+        let (state, change, spec) = (self.state, self.change, view.spec);
         let text = format!("{} beside service {}", place_of(state, &other.claim), other.service.spec.name);
         let is_same_stack = stack_of(&spec.labels) == Some(&other.claim.stack);
         let is_server = view.is_same_server(other.target, &other.claim);

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::{is_path, source_text};
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DataKind, DataMount, Mode, NodeId, Service, ServiceId, ServiceSpec, Task};
+use skep_proto::model::{DataMount, Mode, NodeId, Service, ServiceId, ServiceSpec, Task};
 
 use super::DataView;
-use super::explain::{DataStory, name_of};
+use super::explain::name_of;
 use crate::store::State;
 
 /// Maximum number of nodes, and of slots, that a message names.
@@ -23,7 +23,7 @@ pub(crate) fn wait_reason(state: &State, service: &Service, task: &Task) -> Opti
     if revision.task.data_mounts().next().is_none() && !view.writes_data() {
         return None;
     }
-    DataStory { state, view, spec: &service.spec, task: &revision.task }.reason(task.slot, task.replaces)
+    view.reason(task.slot, task.replaces)
 }
 
 /// Returns whether a user has given other data to the slot of a task since its end. Its error then says
@@ -52,39 +52,29 @@ pub(crate) fn data_warnings(
     if spec.task.data_mounts().next().is_none() || spec.mode == (Mode::Replicated { replicas: 0 }) {
         return Vec::new();
     }
-    let check = DataCheck { state, id, spec, view: DataView::of_spec(state, id, spec), planned };
-    let mut all = check.absences();
-    all.extend(check.start_first());
+    let view = DataView::of_spec(state, id, spec);
+    let mut all = view.absences();
+    all.extend(view.start_first_warning());
     let mut seen = BTreeSet::new();
-    for (mount, source) in check.view.common_mounts() {
-        let is_shared = state.data_holders(&source).any(|(_, kind)| kind == DataKind::Shared);
-        if !is_shared && seen.insert(source.clone()) {
-            all.extend(check.warning(&mount, &source));
+    for (mount, source) in view.common_mounts() {
+        if !view.is_shared(&source, None) && seen.insert(source.clone()) {
+            all.extend(view.warning(&mount, &source, planned));
         }
     }
     all
 }
 
-struct DataCheck<'a> {
-    state: &'a State,
-    id: ServiceId,
-    spec: &'a ServiceSpec,
-    view: DataView<'a>,
-    planned: &'a [&'a ServiceSpec],
-}
-
-impl DataCheck<'_> {
+impl<'a> DataView<'a> {
     /// Returns a warning for the first slots that wait for their data.
     fn absences(&self) -> Vec<String> {
-        let story = DataStory::of_spec(self.state, self.id, self.spec);
         let mut seen = BTreeSet::new();
-        let reasons = story.slots().into_iter().take(CHECKED_MAX).filter_map(|slot| story.reason(slot, None));
+        let reasons = self.slots().into_iter().take(CHECKED_MAX).filter_map(|slot| self.reason(slot, None));
         let reasons = reasons.filter(|reason| seen.insert(reason.clone()));
         reasons.take(NAMED_MAX).map(|reason| format!("service {} {reason}", self.spec.name)).collect()
     }
 
-    fn start_first(&self) -> Option<String> {
-        let is_data = |mount: &DataMount| mount.is_written && self.view.data_targets().any(|(it, _)| it == *mount);
+    fn start_first_warning(&self) -> Option<String> {
+        let is_data = |mount: &DataMount| mount.is_written && self.data_targets().any(|(it, _)| it == *mount);
         let mut written = self.spec.task.owned_mounts(self.spec.mode).filter(is_data);
         let source = source_text(&written.next().filter(|_| self.spec.update.start_first)?.source);
         Some(format!(
@@ -95,13 +85,13 @@ impl DataCheck<'_> {
     }
 
     /// Returns the other services that mount a source, and whether one of them writes it.
-    fn partners(&self, source: &str) -> (Vec<&ServiceSpec>, bool) {
+    fn other_users(&self, source: &str, planned: &[&'a ServiceSpec]) -> (Vec<&'a ServiceSpec>, bool) {
         let stored = self.state.data_users(source).filter(|other| !other.removing).map(|other| &other.spec);
         // A plan has all services that its stack keeps.
         let is_outside = |other: &&ServiceSpec| stack_of(&other.labels) != stack_of(&self.spec.labels);
-        let stored = stored.filter(|other| self.planned.is_empty() || is_outside(other));
+        let stored = stored.filter(|other| planned.is_empty() || is_outside(other));
         let mut by_name: BTreeMap<String, &ServiceSpec> =
-            stored.chain(self.planned.iter().copied()).map(|spec| (spec.name.folded(), spec)).collect();
+            stored.chain(planned.iter().copied()).map(|spec| (spec.name.folded(), spec)).collect();
         by_name.remove(&self.spec.name.folded());
         let mounts = |spec: &ServiceSpec, must_write: bool| {
             let mut mounts = spec.task.data_mounts().filter(|mount| !mount.source.contains(".Service.ID"));
@@ -113,12 +103,11 @@ impl DataCheck<'_> {
     }
 
     /// Returns the most important warning about one source that is not on shared storage.
-    fn warning(&self, mount: &DataMount, source: &str) -> Option<String> {
+    fn warning(&self, mount: &DataMount, source: &str, planned: &[&'a ServiceSpec]) -> Option<String> {
         let is_written = mount.is_written;
-        let (partners, has_writer) = self.partners(source);
+        let (partners, has_writer) = self.other_users(source, planned);
         let (name, text) = (&self.spec.name, source_text(source));
-        let holders: BTreeSet<NodeId> =
-            self.state.data_holders(source).filter(|(_, kind)| kind.is_local()).map(|(node, _)| node).collect();
+        let holders: BTreeSet<NodeId> = self.local_holders(source).collect();
         // A path about which no node has reported may be on shared storage.
         if self.spec.mode.is_global() || !(is_written || has_writer) || (is_path(source) && holders.is_empty()) {
             return None;
@@ -132,12 +121,12 @@ impl DataCheck<'_> {
         if !self.spec.mode.is_single() {
             return Some(self.replicas_sentence(mount, source, &partners));
         }
-        let copies = self.view.copies(source);
-        if let Some((home, _)) = self.view.only_home() {
+        let copies = self.copies(source);
+        if let Some((home, _)) = self.only_home() {
             if !holders.contains(&home) {
                 return None;
             }
-            let is_choice = |node: &NodeId| *node != home && self.view.allows(*node);
+            let is_choice = |node: &NodeId| *node != home && self.allows(*node);
             let others: BTreeSet<NodeId> =
                 holders.into_iter().filter(|node| !is_path(source) && is_choice(node)).collect();
             return (!others.is_empty()).then(|| {
@@ -171,9 +160,9 @@ impl DataCheck<'_> {
             let mut placed = self.state.tasks_of(self.id).filter(|task| task.is_live() && task.holds_resources());
             placed.all(|task| task.node == Some(*node))
         };
-        let claimed = self.view.common_copy(mount, source).filter(|_| mount.is_written).map(|copy| copy.node);
-        let node = self.view.common_node(mount, source).or(claimed).filter(runs_only_on);
-        if node.is_some() || !self.view.nodes_for_one_copy(mount, source).is_empty() {
+        let claimed = self.common_copy(mount, source).filter(|_| mount.is_written).map(|copy| copy.node);
+        let node = self.common_node(mount, source).or(claimed).filter(runs_only_on);
+        if node.is_some() || !self.nodes_for_one_copy(mount, source).is_empty() {
             return format!("all replicas of service {name} share {text}, so they run on one node");
         }
         let effect = match self.spec.routes.is_empty() {
@@ -191,7 +180,7 @@ impl DataCheck<'_> {
         let both = [self.spec, other];
         let other_id = self.state.service_by_name(other.name.as_str()).map_or(self.id, |service| service.id);
         let other_view = DataView::of_spec(self.state, other_id, other);
-        let own_home = self.view.only_home().map(|(node, _)| node);
+        let own_home = self.only_home().map(|(node, _)| node);
         let other_home = other_view.only_home().filter(|_| other_id != self.id).map(|(node, _)| node);
         let suits_both = self.state.nodes().any(|node| {
             own_home.or(other_home).is_none_or(|home| home == node.id)
@@ -200,8 +189,8 @@ impl DataCheck<'_> {
         let table = [
             (other.mode.is_global(), (!is_path(source)).then_some("one of them runs on every node")),
             (both.iter().all(|spec| !spec.mode.is_single()), Some("both have several replicas")),
-            (!self.view.fits_on_one_node() || !other_view.fits_on_one_node(), Some("the replicas need several nodes")),
-            (self.view.avoids(other), Some("an anti-affinity forbids it")),
+            (!self.fits_on_one_node() || !other_view.fits_on_one_node(), Some("the replicas need several nodes")),
+            (self.avoids(other), Some("an anti-affinity forbids it")),
             (own_home.zip(other_home).is_some_and(|(a, b)| a != b), Some("their data is on different nodes")),
             (
                 !suits_both && both.iter().any(|spec| spec.task.placement.is_constrained()),

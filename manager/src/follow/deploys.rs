@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use prost::Message;
 use skep_image_reference::ImageReference;
 use skep_proto::model::backup_policy::POLICY_LABEL;
 use skep_proto::model::confine::CONFINE_LABEL;
@@ -18,7 +17,7 @@ use super::{login, release, variables};
 use crate::feature::SAFE_DEFAULTS;
 use crate::requests::ApiError;
 use crate::stack::deploy::deploy;
-use crate::stack::{StackTransaction, source_of};
+use crate::stack::{StackTransaction, recorded_specs, source_of};
 use crate::store::{Change, State};
 
 /// Returns the follower of a stack, and the entry of the stack.
@@ -39,8 +38,7 @@ pub(super) fn services_in_files(state: &State, stack: &str) -> BTreeSet<String> 
     let is_own = |it: &&pb::StackRevision| it.origin() == StackOrigin::Deploy && it.author.starts_with("git:");
     let mut names = BTreeSet::new();
     for deploy in revisions(state, stack).iter().filter(is_own) {
-        let specs = pb::StackSnapshot::decode(deploy.snapshot.clone()).unwrap_or_default().services;
-        names.extend(specs.into_iter().map(|spec| spec.name));
+        names.extend(recorded_specs(deploy).into_iter().map(|spec| spec.name));
         names.retain(|name| !deploy.orphans.contains(name));
     }
     names

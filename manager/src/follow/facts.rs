@@ -10,7 +10,7 @@ use super::pause::pause_of;
 use super::release::wait_of;
 use super::variables::{names_in, unreleased};
 use crate::feature::SAFE_DEFAULTS;
-use crate::stack::{has_tasks_of, source_of};
+use crate::stack::{changes_since, has_tasks_of, source_of};
 use crate::store::{Change, State};
 
 /// The label of each service that a follower has deployed as a preview. A rollback restores it with the spec.
@@ -64,26 +64,13 @@ pub(super) fn own_revision<'a>(state: &'a State, entry: &FollowedStack) -> Optio
     later.rfind(|it| it.origin() == StackOrigin::Deploy && it.commit == entry.short_commit())
 }
 
-/// Returns the revisions after the number `since` that are not the work of the managers.
-pub(super) fn changes_since<'a>(
-    state: &'a State,
-    stack: &str,
-    since: u64,
-) -> impl DoubleEndedIterator<Item = &'a pb::StackRevision> + use<'a> {
-    let all = revisions(state, stack);
-    let is_automatic = move |revision: &pb::StackRevision| {
-        revision.origin() == StackOrigin::Found
-            || all.iter().any(|it| it.number + 1 == revision.number && it.state() == StackState::RolledBack)
-    };
-    all.iter().filter(move |revision| revision.number > since && !is_automatic(revision))
-}
-
 /// Returns whether a user has deployed or rolled back the stack after this commit. A rollback does not replace
 /// a commit that has not reached the stack.
 pub(super) fn is_replaced(state: &State, entry: &FollowedStack) -> bool {
     let own = own_revision(state, entry);
     let has_run = own.is_some() || entry.state() == FollowState::Deployed || entry.head.is_some();
-    let change = changes_since(state, &entry.stack, own.map_or(entry.base_revision, |own| own.number)).next_back();
+    let since = own.map_or(entry.base_revision, |own| own.number);
+    let change = changes_since(revisions(state, &entry.stack), since).next_back();
     change.is_some_and(|change| has_run || change.origin() != StackOrigin::Rollback)
         || (has_run && service_rollback(state, entry).is_some())
 }

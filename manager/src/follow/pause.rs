@@ -9,9 +9,10 @@ use skep_proto::model::follow::follow_command;
 use skep_proto::pb::{self, FollowState, FollowedStack, StackOrigin};
 
 use super::FollowError;
-use super::facts::{changes_since, is_replaced, newest_revision, own_revision, running_commit, service_rollback};
+use super::facts::{is_replaced, newest_revision, own_revision, revisions, running_commit, service_rollback};
 use super::steps::{queue, restart};
 use crate::feature::SAFE_DEFAULTS;
+use crate::stack::changes_since;
 use crate::store::State;
 
 /// What a user has changed in a follower.
@@ -37,8 +38,8 @@ fn by_rollback(state: &State, follower: &pb::Follower, entry: &FollowedStack) ->
     }
     let since = entry.release.as_ref().map_or(entry.base_revision, |release| release.revision);
     let resumed_at = entry.release.as_ref().map_or(0, |release| release.resumed_at);
-    let (author, at) = match changes_since(state, &entry.stack, since).rfind(|it| it.origin() == StackOrigin::Rollback)
-    {
+    let mut changes = changes_since(revisions(state, &entry.stack), since);
+    let (author, at) = match changes.rfind(|it| it.origin() == StackOrigin::Rollback) {
         Some(rollback) => (rollback.author.clone(), rollback.created_at),
         None => (String::new(), service_rollback(state, entry).filter(|at| at.0 > resumed_at)?.0),
     };

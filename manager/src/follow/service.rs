@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 use super::facts::{changes_ending, changes_for, shown};
 use super::logs::FollowerLogs;
 use super::{FollowError, login, news, pause, release, settings, steps, variables};
-use crate::caller::{Caller, ForwardedBy};
+use crate::caller::ForwardedBy;
 use crate::requests::confine::stack_mark;
 use crate::store::run::review::author;
 use crate::store::{Change, State, Store};
@@ -47,7 +47,7 @@ impl FollowService {
 
     /// Returns the message of a call, and the manager at which it has arrived.
     fn on_manager<T>(&self, request: Request<T>) -> Result<(T, NodeId), Status> {
-        Caller::of(request.extensions()).require_manager(&self.store.read())?;
+        self.store.require_manager(&request)?;
         let node = ForwardedBy::of(request.extensions()).map_or(self.own, |via| via.0);
         Ok((request.into_inner(), node))
     }

@@ -7,7 +7,8 @@ use skep_image_reference::ImageReference;
 use skep_proto::model::{NodeId, NodeRole};
 use skep_proto::pb::{self, ImageOrigin};
 
-use super::records::{all, hostname, pinned};
+use super::records::pinned;
+use crate::data::explain::name_of;
 use crate::store::State;
 
 /// An image that a name can mean.
@@ -46,7 +47,7 @@ impl ImageCandidate {
     }
 
     pub(super) fn place(&self, state: &State) -> String {
-        self.node.map_or_else(|| "the cluster's registry".to_owned(), |node| format!("node {}", hostname(state, node)))
+        self.node.map_or_else(|| "the cluster's registry".to_owned(), |node| format!("node {}", name_of(state, node)))
     }
 }
 
@@ -62,21 +63,6 @@ pub(super) fn is_in_repository(state: &State, name: &ImageReference, image: &pb:
         _ => false,
     };
     image.repository == name.repository() || (image.repository == name.path() && image.hosts.iter().any(is_own))
-}
-
-/// Returns the stored images with the tag or the digest of a name.
-#[must_use]
-pub fn stored(state: &State, name: &ImageReference) -> Vec<ImageCandidate> {
-    let candidate = |image: &pb::ImageContent| {
-        let (tag, parts) = (image.tags.get(name.tag()).copied(), image.parts.as_ref()?);
-        let (digest, tag) = match name.digest() {
-            Some(digest) => (image.pins().find(|pin| *pin == digest)?, tag.unwrap_or_default()),
-            None if tag?.origin() == ImageOrigin::Push => (parts.digest.as_str(), tag?),
-            None => (parts.image_id.as_str(), tag?),
-        };
-        Some(ImageCandidate { digest: digest.to_owned(), repository: image.repository.clone(), tag, node: None })
-    };
-    all(state).filter(|(_, image)| is_in_repository(state, name, image)).filter_map(|(_, it)| candidate(it)).collect()
 }
 
 /// Returns whether a service has pinned this name in another registry. An outage of that registry

@@ -9,7 +9,9 @@ use skep_proto::pb::{self, ImageOrigin};
 
 use super::usage::{GRACE, keys_in, keys_of};
 use super::{ClusterImageError, owners};
+use crate::data::explain::name_of;
 use crate::limits::IMAGE_BLOBS_MAX;
+use crate::policy::transfer_address;
 use crate::store::{Change, State};
 
 /// Number of nodes that store each image.
@@ -66,12 +68,6 @@ pub(crate) fn copies_wanted(state: &State) -> usize {
     state.nodes().filter(|node| is_live(state, node.id)).take(COPIES).count().max(1)
 }
 
-/// Returns the hostname of a node, for messages.
-#[must_use]
-pub fn hostname(state: &State, node: NodeId) -> String {
-    state.node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
-}
-
 /// Tells `target` from which nodes it can get the blobs.
 #[must_use]
 pub fn places(state: &State, parts: pb::ImageParts, sources: &[NodeId], target: NodeId) -> pb::ImagePlaces {
@@ -79,9 +75,8 @@ pub fn places(state: &State, parts: pb::ImageParts, sources: &[NodeId], target: 
     // Each target uses another order, so that the holders share the work.
     sources.sort_unstable_by_key(|id| (!is_live(state, *id), id.bits() ^ target.bits()));
     sources.dedup();
-    let holders = sources.into_iter().map(|id| pb::ImageHolder { node: id.to_bytes(), hostname: hostname(state, id) });
-    let address = state.node(target).and_then(|it| it.status.address.parse().ok().or_else(|| it.data_path_address()));
-    let own_address = address.map(|address| address.to_canonical().to_string()).unwrap_or_default();
+    let holders = sources.into_iter().map(|id| pb::ImageHolder { node: id.to_bytes(), hostname: name_of(state, id) });
+    let own_address = transfer_address(state, target).map(|it| it.to_string()).unwrap_or_default();
     pb::ImagePlaces { parts: Some(parts), holders: holders.collect(), own_address }
 }
 
@@ -222,14 +217,6 @@ fn merge(state: &State, image: &mut pb::ImageContent, new: pb::ImageContent) {
     if Moment(new.stored_at).since(Moment(image.stored_at)) > GRACE / 4 {
         image.stored_at = new.stored_at;
     }
-}
-
-/// Returns the changes that remove a tag, or else the image with a digest.
-///
-/// # Errors
-/// If there is no such image, or if a revision needs it.
-pub fn remove(state: &State, wanted: &pb::ImageSelector) -> Result<Vec<Change>, ClusterImageError> {
-    Ok(super::removal::plan(owners::ImageUser { state, stacks: &[] }, wanted)?.changes)
 }
 
 /// Returns whether a live node stores the image with this digest.

@@ -18,6 +18,12 @@ pub(super) struct ImageRemoval {
 }
 
 impl ImageRemoval {
+    pub(super) fn of(images: Vec<(&Object, &pb::ImageContent)>) -> Self {
+        let mut removal = Self::default();
+        images.into_iter().for_each(|(object, image)| removal.add(object, image));
+        removal
+    }
+
     fn add(&mut self, object: &Object, image: &pb::ImageContent) {
         self.changes.push(records::removal(object));
         self.blobs.extend(image.parts.iter().flat_map(|parts| parts.blobs.keys().cloned()));
@@ -32,13 +38,11 @@ fn forbidden(name: &str, reason: &str) -> ClusterImageError {
 pub(super) fn plan(user: ImageUser<'_>, wanted: &pb::ImageSelector) -> Result<ImageRemoval, ClusterImageError> {
     let pb::ImageSelector { repository, tag, digest, prunes, .. } = wanted;
     let state = user.state;
-    let mut removal = ImageRemoval::default();
     if *prunes && repository.is_empty() {
         if user.is_limited() {
             return Err(forbidden("all unused images", "they belong to all stacks"));
         }
-        usage::unused(state, |_| true).into_iter().for_each(|(object, image)| removal.add(object, image));
-        return Ok(removal);
+        return Ok(ImageRemoval::of(usage::unused(state, |_| true)));
     }
     let name = if tag.is_empty() { format!("{repository}@{digest}") } else { format!("{repository}:{tag}") };
     let is_wanted = |image: &pb::ImageContent| match tag.as_str() {
@@ -51,6 +55,7 @@ pub(super) fn plan(user: ImageUser<'_>, wanted: &pb::ImageSelector) -> Result<Im
         return Err(ClusterImageError::NotFound { name });
     }
     let is_untagged = |image: &pb::ImageContent| owners::names(state, image).iter().all(|name| name.tag.is_empty());
+    let mut removal = ImageRemoval::default();
     for (object, image) in found {
         let rest = without_tag(user, image, tag);
         match usage::dependent(state, image) {

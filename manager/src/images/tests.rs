@@ -41,8 +41,8 @@ fn cleanup_keeps_pushed_tags_and_the_images_of_all_revisions() {
     let change = Box::new(pb::StackChange { name: "shop".into(), added, ..Default::default() });
     world.apply(vec![Change::ChangeStack { id: ObjectId::new(99), if_version: 0, change }]);
 
-    assert_eq!(usage::garbage(&world.state, Moment(0) + usage::GRACE), []);
-    world.apply(usage::garbage(&world.state, Moment(1) + usage::GRACE));
+    assert_eq!(usage::garbage(&world.state, Moment(0) + usage::GRACE).changes, []);
+    world.apply(usage::garbage(&world.state, Moment(1) + usage::GRACE).changes);
     let left: Vec<u128> = records::all(&world.state).map(|(object, _)| object.id.bits()).collect();
     assert_eq!(left, [2, 4, 5, 6, 7]);
 }
@@ -206,7 +206,8 @@ fn copy_of_a_public_image_stays_only_for_services_that_need_the_copy() {
         spec.task.container.image_digest = pin;
         world.create(spec);
         let wanted = pb::ImageSelector { repository: "redis".into(), digest: id.clone(), ..Default::default() };
-        assert_eq!(records::remove(&world.state, &wanted).is_err(), is_needed, "{stack}: {image}");
+        let admin = ImageUser { state: &world.state, stacks: &[] };
+        assert_eq!(removal::plan(admin, &wanted).is_err(), is_needed, "{stack}: {image}");
     }
 }
 
@@ -260,7 +261,7 @@ fn restored_build_stays_until_another_build_takes_its_name() {
     let restored = records::all(&world.state).next().unwrap();
     world.apply(records::edit(restored, |image| image.names.iter_mut().for_each(|name| name.is_restored = true)));
     let clean = |world: &mut World| {
-        world.apply(usage::garbage(&world.state, Moment(1) + usage::GRACE));
+        world.apply(usage::garbage(&world.state, Moment(1) + usage::GRACE).changes);
         records::all(&world.state).map(|(object, _)| object.id.bits()).collect::<Vec<_>>()
     };
     assert_eq!(clean(&mut world), [1]);
@@ -286,7 +287,7 @@ fn replaced_build_is_released_within_minutes() {
     (spec.task.container.image, spec.task.container.image_digest) = ("shop:3".into(), digest(3));
     world.create(spec);
     let mut released = |minutes: u64| {
-        let changes = usage::garbage(&world.state, Moment(minutes * minute));
+        let changes = usage::garbage(&world.state, Moment(minutes * minute)).changes;
         if !changes.is_empty() {
             world.apply(changes);
         }

@@ -12,8 +12,9 @@ use skep_proto::pb::{self, ImageOrigin};
 
 use super::choice::is_in_repository;
 use super::owners::origin;
-use super::records::{all, removal};
-use crate::store::{Change, State};
+use super::records::all;
+use super::removal::ImageRemoval;
+use crate::store::State;
 
 /// An image stays this long without a user, because its service or its index is stored after it.
 pub(crate) const GRACE: Duration = Duration::from_secs(3_600);
@@ -44,15 +45,9 @@ pub(crate) fn keys_of(image: &pb::ImageContent) -> impl Iterator<Item = ImageKey
     image.pins().map(|pin| (image.repository.clone(), pin.to_owned()))
 }
 
-/// Returns each key in a stored revision, with one service or stack that has such a revision.
-#[must_use]
-pub fn users(state: &State) -> BTreeMap<ImageKey, String> {
-    selected_users(state, |_, _| true)
-}
-
 /// Returns a service or a stack with a revision that cannot do without the cluster's copy of an image.
 pub(super) fn dependent(state: &State, image: &pb::ImageContent) -> Option<String> {
-    let mut users = selected_users(state, |container, stack| !uses_original(state, image, container, stack));
+    let mut users = users(state, |container, stack| !uses_original(state, image, container, stack));
     keys_of(image).find_map(|key| users.remove(&key))
 }
 
@@ -72,8 +67,9 @@ fn uses_original(state: &State, image: &pb::ImageContent, container: &ContainerS
         && !container.images().any(names_cluster)
 }
 
-/// Like [`users`], for the containers that `counts` accepts. It also gets the name of their stack.
-fn selected_users(state: &State, counts: impl Fn(&ContainerSpec, &str) -> bool) -> BTreeMap<ImageKey, String> {
+/// Returns each key in a stored revision, with one service or stack that has such a revision. It
+/// reads the containers that `counts` accepts. `counts` also gets the name of their stack.
+fn users(state: &State, counts: impl Fn(&ContainerSpec, &str) -> bool) -> BTreeMap<ImageKey, String> {
     let mut users = BTreeMap::new();
     let mut add = |container: &ContainerSpec, stack: &str, kind: &str, name: &str| {
         if !counts(container, stack) {
@@ -102,13 +98,7 @@ fn selected_users(state: &State, counts: impl Fn(&ContainerSpec, &str) -> bool) 
 
 /// Returns the changes that remove the images without a pushed tag and without a revision. An index
 /// lists the blobs of all its platforms, so it does not need the objects of their manifests.
-#[must_use]
-pub fn garbage(state: &State, now: Moment) -> Vec<Change> {
-    outdated(state, now).into_iter().map(|(object, _)| removal(object)).collect()
-}
-
-/// Returns the images that [`garbage`] removes.
-pub(super) fn outdated(state: &State, now: Moment) -> Vec<(&Object, &pb::ImageContent)> {
+pub(super) fn garbage(state: &State, now: Moment) -> ImageRemoval {
     // Without this image, its name would mean the rejected build, which the node that built it still has.
     let is_restored = |image: &pb::ImageContent| image.names.iter().any(|it| it.is_restored && !it.tag.is_empty());
     let mut old = unused(state, |image| !is_restored(image));
@@ -124,7 +114,7 @@ pub(super) fn outdated(state: &State, now: Moment) -> Vec<(&Object, &pb::ImageCo
             && newest.get(image.repository.as_str()).is_some_and(|at| *at > published_at(image))
     };
     old.retain(|(_, image)| now.since(Moment(image.stored_at)) > GRACE || is_replaced(image));
-    old
+    ImageRemoval::of(old)
 }
 
 /// Returns whether a deploy has stored the image. The parts of a push wait longer, for their index.
@@ -158,7 +148,7 @@ pub(super) fn unused(state: &State, select: impl Fn(&pb::ImageContent) -> bool) 
     if unused.is_empty() {
         return unused;
     }
-    let users = users(state);
+    let users = users(state, |_, _| true);
     staying.extend(unused.extract_if(.., |(_, image)| keys_of(image).any(|key| users.contains_key(&key))));
     while !staying.is_empty() {
         let subjects: BTreeSet<_> = staying.iter().flat_map(|(_, image)| keys_of(image)).collect();

@@ -26,9 +26,9 @@ mod symptoms;
 mod traffic;
 mod trials;
 
-pub(crate) use orders::job_for_node;
 pub use orders::volume_orders;
-pub(crate) use reach::{dependents, shares_source};
+pub(crate) use orders::{job_for_node, transfer_address};
+pub(crate) use reach::{all_dependencies, dependents, shares_source};
 pub(crate) use siblings::siblings;
 pub(crate) use significance::{RequestCounts, fisher};
 pub(crate) use sleep::sleep_time;

@@ -1,11 +1,19 @@
 //! The moves and backup jobs of a node, as they travel with its assignments.
 
+use std::net::IpAddr;
+
 use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::{NodeId, NodeState, VolumeMove};
 use skep_proto::pb::{self, BackupJobKind};
 
 use crate::data::mark_on;
 use crate::store::State;
+
+/// Returns the address at which a node takes data from other nodes.
+pub(crate) fn transfer_address(state: &State, node: NodeId) -> Option<IpAddr> {
+    let node = state.node(node)?;
+    node.status.address.parse().ok().or_else(|| node.data_path_address()).map(|address| address.to_canonical())
+}
 
 /// Returns what a node must do. The orders do not change with the progress of a copy.
 #[must_use]
@@ -16,10 +24,7 @@ pub fn volume_orders(state: &State, node: NodeId) -> pb::VolumeOrders {
         pb::VolumeOrder {
             state: Some((&VolumeMove { phase: it.phase, port: it.port, ..plain }).into()),
             target_name: target.map(|target| target.description.hostname.clone()).unwrap_or_default(),
-            target_address: target
-                .and_then(|target| target.status.address.parse().ok().or_else(|| target.data_path_address()))
-                .map(|address| address.to_canonical().to_string())
-                .unwrap_or_default(),
+            target_address: transfer_address(state, it.target).map(|address| address.to_string()).unwrap_or_default(),
         }
     };
     let moved = state.node(node).into_iter().flat_map(|node| &node.status.moved_volumes);

@@ -1,8 +1,9 @@
-//! Says which services can depend on another one, by their networks and volumes.
+//! Says which services can depend on another one, by their networks, volumes and `depends_on`.
 
 use std::collections::BTreeSet;
 
 use skep_proto::model::{Service, ServiceId};
+use skep_proto::pb;
 
 /// Returns whether `other` mounts a volume or path that `one` writes.
 pub(crate) fn shares_source(one: &Service, other: &Service) -> bool {
@@ -25,6 +26,16 @@ pub(crate) fn dependents<'a>(mut open: Vec<&'a Service>, others: &[&'a Service])
     while let Some(next) = open.pop() {
         let reached = others.iter().filter(|it| shares_network(next, it) || shares_source(next, it));
         open.extend(reached.filter(|it| found.insert(it.id)));
+    }
+    found
+}
+
+/// Returns the services on which a service depends, also through others.
+pub(crate) fn all_dependencies<'g>(graph: &'g [pb::ServiceDependencies], name: &'g str) -> BTreeSet<&'g str> {
+    let (mut found, mut open) = (BTreeSet::new(), vec![name]);
+    while let Some(next) = open.pop() {
+        let direct = graph.iter().filter(|own| own.service == next).flat_map(|own| &own.dependencies);
+        open.extend(direct.map(|other| other.service.as_str()).filter(|other| found.insert(*other)));
     }
     found
 }

@@ -37,8 +37,7 @@ pub(crate) enum SleepObstacle {
 
 impl State {
     fn stack_around(&self, service: &Service) -> Option<&StackContent> {
-        let name = stack_of(&service.spec.labels).filter(|_| !service.removing)?;
-        Some(self.stack(name)?.1)
+        self.stack_of_service(service).filter(|_| !service.removing)
     }
 
     /// Returns whether a service gets no tasks, because its stack is idle.

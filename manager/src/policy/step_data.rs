@@ -9,6 +9,7 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Moment, Service};
 use skep_proto::pb::{self, DependencyCondition, SnapshotCause, StackState};
 
+use super::all_dependencies;
 use crate::store::State;
 
 /// A restore waits this long for its safety snapshot, and then goes on without it. A job does so if the snapshot
@@ -31,12 +32,8 @@ fn reached<'g>(
     job: &'g str,
     has_data: impl Fn(&str) -> bool,
 ) -> Option<BTreeSet<&'g str>> {
-    let mut found = BTreeSet::from([job]);
-    let mut open = vec![job];
-    while let Some(next) = open.pop() {
-        let direct = graph.iter().filter(|own| own.service == next).flat_map(|own| &own.dependencies);
-        open.extend(direct.map(|other| other.service.as_str()).filter(|other| found.insert(*other)));
-    }
+    let mut found = all_dependencies(graph, job);
+    found.insert(job);
     Some(found).filter(|found| found.len() > 1 && found.iter().any(|name| has_data(name)))
 }
 

@@ -10,6 +10,7 @@ use skep_proto::model::text::shorten;
 use skep_proto::model::{Moment, NodeId, Service, ServiceId};
 use skep_proto::pb;
 
+use super::RequestCounts;
 use super::paths::PathWatch;
 use crate::store::State;
 
@@ -40,13 +41,6 @@ const PATH_BYTES_MAX: usize = 120;
 pub(crate) fn path_key(route: &pb::HttpRoute, record: &pb::RequestRecord) -> String {
     let key = format!("{} {}{}", record.method, route.host, path_pattern(&record.path));
     shorten(&key, PATH_BYTES_MAX).replace(char::is_control, " ")
-}
-
-/// The requests of a route since they keep failing.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct FailingRequests {
-    requests: u64,
-    failures: u64,
 }
 
 /// The problem of a route.
@@ -198,7 +192,7 @@ impl TrafficHistory {
             let (text, undo) = self.paths.broken(&key, after, now).map(of_path).or_else(noted)?;
             return Some(RouteTrouble { text, is_mostly_failing: false, undo });
         };
-        let FailingRequests { requests, failures } = failing;
+        let RequestCounts { requests, failures } = failing;
         let worst = self.worst_paths.get(&key).map(|path| format!(", most of all {path}")).unwrap_or_default();
         Some(RouteTrouble {
             text: format!("{failures} of the last {requests} requests for {key} have failed{worst}"),
@@ -208,7 +202,7 @@ impl TrafficHistory {
     }
 
     /// Returns the requests from the earliest step since which too many have failed, unless the route has recovered.
-    fn failing(&self, name: &str, after: Moment) -> Option<FailingRequests> {
+    fn failing(&self, name: &str, after: Moment) -> Option<RequestCounts> {
         let mut good = 0;
         let is_unrecovered = |point: &&pb::TrafficPoint| {
             let is_good = point.server_errors < point.requests.div_ceil(RECOVERY_REQUESTS);
@@ -216,12 +210,12 @@ impl TrafficHistory {
             good < RECOVERY_REQUESTS
         };
         let recent = Vec::from_iter(self.points(name, after).rev().take_while(is_unrecovered));
-        let sum = |points: &[&pb::TrafficPoint]| FailingRequests {
+        let sum = |points: &[&pb::TrafficPoint]| RequestCounts {
             requests: points.iter().fold(0, |sum, point| point.requests.saturating_add(sum)),
             failures: points.iter().fold(0, |sum, point| point.server_errors.saturating_add(sum)),
         };
         let is_many = |points: &[&pb::TrafficPoint]| {
-            let FailingRequests { requests, failures } = sum(points);
+            let RequestCounts { requests, failures } = sum(points);
             failures >= FAILURES_MIN.max(requests.div_ceil(FAILING_ONE_IN))
                 && points.iter().filter(|point| point.server_errors > 0).count() >= FAILING_STEPS_MIN
         };

@@ -225,9 +225,14 @@ impl State {
         times
     }
 
-    fn is_deploying(&self, service: &Service) -> bool {
-        let stack = stack_of(&service.spec.labels).and_then(|name| self.stack(name));
-        stack.is_some_and(|(_, stack)| stack.state() == Some(StackState::Deploying))
+    /// Returns the stack of a service, also while the service is being removed.
+    pub(crate) fn stack_of_service(&self, service: &Service) -> Option<&StackContent> {
+        Some(self.stack(stack_of(&service.spec.labels)?)?.1)
+    }
+
+    /// Returns whether the stack of a service holds back its update.
+    pub(crate) fn is_update_deferred(&self, service: &Service) -> bool {
+        self.stack_of_service(service).is_some_and(|stack| stack.jobs_before_update_of(service.id).is_some())
     }
 
     /// Returns the services that the newest revision of a stack changes.
@@ -246,15 +251,15 @@ impl State {
             return None;
         }
         let name = stack_of(&spec.labels);
-        let stack = name.and_then(|name| self.stack(name)).map(|(_, stack)| stack);
+        let deploying = self.stack_of_service(service).filter(|it| it.state() == Some(StackState::Deploying));
         let is_same =
             |(_, old): (u64, &ServiceSpec)| is_same_program(&old.task, &spec.task) && old.routes == spec.routes;
         // During a deploy, the trial of the stack judges its services without routes.
-        let is_judged = !spec.routes.is_empty()
-            || (!self.is_deploying(service) && name.is_some_and(|it| self.stack_has_routes(it)));
+        let is_judged =
+            !spec.routes.is_empty() || (deploying.is_none() && name.is_some_and(|it| self.stack_has_routes(it)));
         if !is_judged
-            || stack.is_some_and(|it| it.rollout.is_unjudged && self.is_deploying(service))
-            || stack.is_some_and(|it| it.jobs_before_update_of(service.id).is_some())
+            || deploying.is_some_and(|it| it.rollout.is_unjudged)
+            || self.is_update_deferred(service)
             || fallback_spec(service).is_some_and(is_same)
         {
             return None;

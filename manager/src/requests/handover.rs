@@ -10,10 +10,11 @@
 
 use std::collections::BTreeSet;
 
-use skep_proto::model::{DesiredState, Moment, MovePhase, NodeId, NodeState, Service, Slot, Task, VolumeMove};
+use skep_proto::model::{Moment, MovePhase, NodeId, NodeState, Service, Slot, Task, VolumeMove};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind, BackupJobPhase};
 
+use crate::data::stop_task;
 use crate::store::{Change, State};
 
 /// A change that gives other data to some slots.
@@ -164,12 +165,7 @@ impl<'a> Handover<'a> {
         if live.is_empty() || nodes.any(|node| state.away_node(node).is_some()) {
             return Vec::new();
         }
-        let stop = |it: &&Task| Change::SetDesired {
-            task: it.id,
-            if_version: it.meta.version,
-            desired: DesiredState::Shutdown,
-        };
-        let mut changes: Vec<Change> = live.iter().map(stop).collect();
+        let mut changes: Vec<Change> = live.iter().copied().map(stop_task).collect();
         let names = live.iter().filter_map(|task| Some(slot_name(state.service(task.service)?, task.slot)));
         let all: BTreeSet<String> = names.chain(self.stopped_slots().iter().cloned()).collect();
         let stopped_slots = all.into_iter().collect();

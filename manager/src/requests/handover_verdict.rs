@@ -6,10 +6,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skep_proto::model::stop::is_kill_reason;
-use skep_proto::model::{DesiredState, Moment, MovePhase, NodeId, Service, Slot, Task, TaskState};
+use skep_proto::model::{DesiredState, Moment, MovePhase, Service, Slot, Task, TaskState};
 use skep_proto::pb::{self, HandoverState};
 
 use super::handover::{Handover, HandoverStage, slot_name};
+use crate::data::explain::name_of;
 use crate::requests::service_progress::slot_reason;
 use crate::store::{LeaderState, State};
 
@@ -91,14 +92,12 @@ impl HandoverJudge<'_> {
     fn failure(self, handover: Handover<'_>, error: &str) -> String {
         let subject = handover.subject();
         let Handover::Move(it) = handover else { return format!("restore {subject}: {error}") };
-        let name =
-            |id: NodeId| self.state.node(id).map_or_else(|| id.to_string(), |it| it.description.hostname.clone());
-        let source = name(it.source);
+        let source = name_of(self.state, it.source);
         let outcome = match it.phase {
             MovePhase::Failed => format!("the data stays on {source}"),
             _ => format!("mount its disk, or get the old copy back with `skep volume restore --node {source}`"),
         };
-        format!("move {subject} to {}: {error}; {outcome}", name(it.target))
+        format!("move {subject} to {}: {error}; {outcome}", name_of(self.state, it.target))
     }
 
     fn judge_service(self, handover: Handover<'_>, service: &Service, since: Moment) -> pb::HandoverVerdict {

@@ -1,6 +1,6 @@
 //! Builds the store change for the registry login of a service.
 
-use skep_api::validate::Invalid;
+use skep_api::validate::at_most;
 use skep_image_reference::ImageReference;
 use skep_proto::model::{ServiceId, ServiceSpec};
 use skep_proto::pb;
@@ -22,9 +22,7 @@ pub fn login_change(
 ) -> Result<Option<Change>, ApiError> {
     let Some(login) = login.filter(|login| *login != pb::RegistryLogin::default()) else { return Ok(None) };
     let count = login.username.len() + login.password.len() + login.identity_token.len();
-    if count > LOGIN_BYTES_MAX {
-        return Err(Invalid::TooMany { what: "bytes in a registry login", count, max: LOGIN_BYTES_MAX }.into());
-    }
+    at_most("bytes in a registry login", count, LOGIN_BYTES_MAX)?;
     let Ok(image) = ImageReference::parse(&spec.task.container.image) else { return Ok(None) };
     let stored = pb::StoredLogin { service: Vec::new(), registry: image.registry().to_owned(), login: Some(login) };
     Ok(Some(Change::SetRegistryLogin { service, login: Box::new(stored.into()) }))

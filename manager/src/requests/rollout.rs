@@ -84,13 +84,16 @@ pub(crate) fn unless_failed(service: &Service, change: Change) -> Result<Change,
     Err(ApiError::NotPossible { action: "roll back", name, reason: format!("version {to} has failed; {cure}") })
 }
 
+/// Returns whether two specs are equal, apart from the counter of `service update --force`.
+pub(crate) fn differs_only_by_force(live: &ServiceSpec, wanted: &ServiceSpec) -> bool {
+    let mut wanted = wanted.clone();
+    wanted.task.force_update = live.task.force_update;
+    *live == wanted
+}
+
 /// Returns a warning if the rollback that a service has just got undoes only a restart.
 pub(crate) fn undone_restart(service: &Service) -> Option<String> {
-    let is_same = |other: &ServiceSpec| {
-        let mut other = other.clone();
-        other.task.force_update = service.spec.task.force_update;
-        other == service.spec
-    };
+    let is_same = |other: &ServiceSpec| differs_only_by_force(&service.spec, other);
     let undone = service.spec_version - 1;
     service.previous_spec.as_deref().filter(|spec| is_same(spec) && !service.has_failed_version(undone))?;
     let mut earlier = service.history.past.iter().rev().filter(|it| !service.has_failed_version(it.spec_version));

@@ -10,7 +10,8 @@ mod warnings;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::stop::is_kill_reason;
 use skep_proto::model::{
-    DesiredState, Freshness, Mode, Node, NodeState, Service, ServiceId, Slot, Task, TaskFailure, TaskState, UpdateState,
+    DesiredState, Freshness, Mode, Node, NodeId, NodeState, Service, ServiceId, Slot, Task, TaskFailure, TaskId,
+    TaskState, UpdateState,
 };
 use skep_proto::pb;
 
@@ -48,9 +49,7 @@ struct ServiceProgressBuilder<'a> {
 /// because these tasks still run during an update.
 #[must_use]
 pub(crate) fn count_tasks(state: &State, service: &Service) -> TaskCount {
-    let runs =
-        |task: &&Task| task.desired.is_live() && task.status.state == TaskState::Running && has_contact(state, task);
-    let running = state.slots(service.id).filter(|(_, tasks)| tasks.iter().any(runs)).count();
+    let running = state.slots(service.id).filter(|(_, tasks)| tasks.iter().any(|it| is_running(state, it))).count();
     TaskCount { desired: desired(state, service), running: to_u32(running) }
 }
 
@@ -95,16 +94,16 @@ fn task_progress(state: &State, leader_state: &LeaderState, service: &Service) -
         progress.converged = stays_up && is_complete && progress.leftover == 0;
         let goes_on = update.is_some_and(|update| update.replaces && update.state == UpdateState::Updating);
         let failure = update.and_then(|update| update.failure.as_ref()).filter(|_| !goes_on);
-        progress.failure = failure.map(|failure| builder.failure_progress(failure));
+        progress.failure = failure.map(|failure| failure_progress(state, failure));
         if let Some(rollback) = service.rollback() {
             progress.rollback = Some(pb::Rollback { from: rollback.from, to: rollback.to, cause: None });
-            progress.rollback_cause = rollback.cause.as_ref().map(|cause| builder.failure_progress(cause));
+            progress.rollback_cause = rollback.cause.as_ref().map(|cause| failure_progress(state, cause));
         }
         if let Some(update) = update.filter(|update| update.replaces) {
             progress.update = pb::UpdateState::from(update).into();
             progress.update_message.clone_from(&update.message);
             progress.stopped_first = update.stopped_first;
-            progress.paused = paused::progress(&builder, service);
+            progress.paused = paused::progress(state, service);
             explain_minimum(state, service, &mut progress);
         }
     }
@@ -219,37 +218,31 @@ impl<'a> ServiceProgressBuilder<'a> {
         Some(format!("waits for node {}, whose daemon is away", node?.description.hostname))
     }
 
-    fn failure_progress(&self, failure: &TaskFailure) -> pb::SlotProgress {
-        let node = failure.node.and_then(|node| self.state.node(node));
-        pb::SlotProgress {
-            slot: if let Slot::Replica(number) = failure.slot { number } else { 0 },
-            node: failure.node.map(skep_proto::model::NodeId::to_bytes).unwrap_or_default(),
-            state: pb::TaskState::Failed.into(),
-            error: failure.reason.clone(),
-            task: failure.task.to_bytes(),
-            node_name: node.map(|node| node.description.hostname.clone()).unwrap_or_default(),
-        }
-    }
-
     fn slot_progress(&self, slot: Slot, task: &Task, slot_tasks: &[&Task]) -> pb::SlotProgress {
         let status = self.leader_state.status(task);
         let held = wait_reason(self.state, task).or_else(|| placement_reason(self.state, task));
         let held = held.or_else(|| retry_reason(self.state, task).filter(|_| status.error.is_empty()));
         let held = held.or_else(|| self.away_reason(task, slot_tasks));
         let error = held.as_deref().unwrap_or_else(|| self.error(task, slot_tasks));
-        let slot = match slot {
-            Slot::Replica(number) => number,
-            Slot::Node(_) => 0,
-        };
-        pb::SlotProgress {
-            slot,
-            node: task.node.map(skep_proto::model::NodeId::to_bytes).unwrap_or_default(),
-            state: pb::TaskState::from(status.state).into(),
-            error: error.to_owned(),
-            task: task.id.to_bytes(),
-            node_name: node_of(self.state, task).map(|node| node.description.hostname.clone()).unwrap_or_default(),
-        }
+        let state = pb::TaskState::from(status.state).into();
+        pb::SlotProgress { state, error: error.to_owned(), ..slot_place(self.state, slot, task.id, task.node) }
     }
+}
+
+/// Returns the progress of a slot with only its task and its node.
+fn slot_place(state: &State, slot: Slot, task: TaskId, node: Option<NodeId>) -> pb::SlotProgress {
+    pb::SlotProgress {
+        slot: if let Slot::Replica(number) = slot { number } else { 0 },
+        task: task.to_bytes(),
+        node: node.map(NodeId::to_bytes).unwrap_or_default(),
+        node_name: node.and_then(|id| state.node(id)).map(|it| it.description.hostname.clone()).unwrap_or_default(),
+        ..Default::default()
+    }
+}
+
+fn failure_progress(state: &State, failure: &TaskFailure) -> pb::SlotProgress {
+    let place = slot_place(state, failure.slot, failure.task, failure.node);
+    pb::SlotProgress { state: pb::TaskState::Failed.into(), error: failure.reason.clone(), ..place }
 }
 
 /// Returns a message if the task is the next try of a rollout that still ignores failures.
@@ -273,14 +266,18 @@ fn node_of<'a>(state: &'a State, task: &Task) -> Option<&'a Node> {
 /// Returns the problem that the task's node has reported. The node starts no tasks while it has a
 /// problem.
 fn node_problem<'a>(state: &'a State, task: &Task) -> Option<&'a str> {
-    let trouble = task.node.and_then(|node| state.node(node)).map(|node| node.description.trouble.as_str());
-    trouble.filter(|trouble| !trouble.is_empty())
+    node_of(state, task).map(|node| node.description.trouble.as_str()).filter(|trouble| !trouble.is_empty())
 }
 
 /// Returns whether the task's node is connected to the managers. Without a connection, the managers
 /// cannot know whether the task runs.
 fn has_contact(state: &State, task: &Task) -> bool {
     node_of(state, task).is_some_and(Node::has_contact)
+}
+
+/// Returns whether a task should run, and is known to run.
+fn is_running(state: &State, task: &Task) -> bool {
+    task.desired.is_live() && task.status.state == TaskState::Running && has_contact(state, task)
 }
 
 /// Returns whether the node of the task is down or removed. A service can converge even if a task

@@ -6,17 +6,8 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::{JobRun, Moment, RunState, Service};
 use skep_proto::pb;
 
+use crate::policy::all_dependencies;
 use crate::store::State;
-
-/// Returns the services on which a service depends, also through others.
-pub(crate) fn all_dependencies<'g>(graph: &'g [pb::ServiceDependencies], name: &'g str) -> BTreeSet<&'g str> {
-    let (mut found, mut open) = (BTreeSet::new(), vec![name]);
-    while let Some(next) = open.pop() {
-        let direct = graph.iter().filter(|own| own.service == next).flat_map(|own| &own.dependencies);
-        open.extend(direct.map(|other| other.service.as_str()).filter(|other| found.insert(*other)));
-    }
-    found
-}
 
 /// Returns the names of the steps in a graph of dependencies.
 pub(crate) fn step_names(graph: &[pb::ServiceDependencies]) -> BTreeSet<&str> {

@@ -60,7 +60,7 @@ pub(crate) fn chosen_routes(state: &State) -> BTreeMap<String, RouteOffer<'_>> {
     let rank = |offer: &RouteOffer<'_>| {
         let service = offer.service;
         let is_current = std::ptr::eq(offer.spec, &service.spec);
-        let stack = stack_of(&service.spec.labels).and_then(|name| state.stack(name)).map(|(_, stack)| stack);
+        let stack = state.stack_of_service(service);
         let awaited =
             stack.filter(|it| it.jobs_before_update_of(service.id).is_some()).and_then(|it| it.revisions.last());
         // A service can get the route before its turn, while it still has its old program.
@@ -110,7 +110,7 @@ pub(super) fn stand_in<'a>(
     service: &Service,
     route: &pb::HttpRoute,
 ) -> Option<&'a Service> {
-    let (_, stack) = state.stack(stack_of(&service.spec.labels)?)?;
+    let stack = state.stack_of_service(service)?;
     let revision = stack.revisions.last().filter(|it| it.state() == pb::StackState::Deploying)?;
     let is_added = service.meta.created_at.0 >= revision.created_at
         || fallback_spec(service).is_some_and(|(_, spec)| route_for(spec, route).is_none());

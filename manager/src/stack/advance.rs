@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use prost::Message;
 use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{FailureAction, Moment, Object, ObjectKind, RunState, Seed, Service, ServiceId, ServiceSpec};
 use skep_proto::pb::{self, StackState};
@@ -12,7 +11,7 @@ use super::deferred::due_changes;
 use super::draft::{StackDraft, belongs_to, change_of, outcome, services_of};
 use super::objects::{KINDS, NAME_LABEL};
 use super::progress::{expects_rollback, failure, is_due, stored_progress};
-use super::revision::without_counters;
+use super::revision::{recorded_specs, without_counters};
 use super::rollback::{mark_as_rollback, restore};
 use super::stall::stall;
 use super::steps::has_running_step;
@@ -63,11 +62,9 @@ pub(super) fn advance_through(
         let step = wakes.then(|| release(StackDraft::new(state, name, seed), (object, stack), overdue, now));
         return step.flatten().unwrap_or_default();
     }
-    let ids = stack.rollout.watched.iter().filter_map(|id| ServiceId::from_bytes(id).ok());
-    let ids = ids.filter(|id| stack.jobs_before_update_of(*id).is_none());
-    let watched = ids.filter_map(|id| state.service(id)).filter(|service| !service.removing);
+    let watched = state.watched(stack).filter(|service| stack.jobs_before_update_of(service.id).is_none());
     let watched: Vec<(&Service, pb::ServiceProgress)> =
-        watched.map(|service| (&**service, stored_progress(state, service))).collect();
+        watched.map(|service| (service, stored_progress(state, service))).collect();
     let failed = watched.iter().find_map(|(service, progress)| {
         let why =
             failure(progress, expects_rollback(stack, service)).or_else(|| late_crash(state, stack, service, now))?;
@@ -152,8 +149,7 @@ fn interference(
 ) -> Option<String> {
     let watched: BTreeSet<ServiceId> = rollout.watched.iter().filter_map(|id| ServiceId::from_bytes(id).ok()).collect();
     let has_lost_service = watched.iter().any(|id| draft.state.service(*id).is_none_or(|service| service.removing));
-    let specs = pb::StackSnapshot::decode(revision.snapshot.clone()).ok()?.services;
-    specs.into_iter().filter_map(|spec| ServiceSpec::try_from(spec).ok()).find_map(|spec| {
+    recorded_specs(revision).into_iter().filter_map(|spec| ServiceSpec::try_from(spec).ok()).find_map(|spec| {
         let what = match draft.live.get(&spec.name.folded()) {
             None if has_lost_service && spec.job.remove_after.is_none() => "removed",
             // A failed deploy may go on much later, and must not overwrite a repair.

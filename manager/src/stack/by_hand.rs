@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use prost::Message;
 use skep_api::diff::{self, FieldChange};
 use skep_proto::model::ServiceName;
 use skep_proto::pb::{self, StackState};
 
 use super::draft::StackDraft;
+use super::revision::recorded_specs;
 
 /// Returns the name of a changed field, with the name of a variable or the address of a route. It has no other value.
 fn name_of(change: &FieldChange) -> String {
@@ -21,11 +21,10 @@ fn name_of(change: &FieldChange) -> String {
 impl StackDraft<'_> {
     /// Adds a notice to each service that differs from the last completed revision, and loses that difference.
     pub(super) fn announce_undone_changes(&mut self) {
-        let newest = self.history().and_then(|stack| stack.revisions.last());
-        let Some(newest) = newest.filter(|it| it.state() == StackState::Completed) else { return };
+        let Some(newest) = self.newest().filter(|it| it.state() == StackState::Completed) else { return };
         // A rollback may have returned to changes by hand.
         let newest = super::source_of(self.state, self.name, newest.number).unwrap_or(newest);
-        for recorded in pb::StackSnapshot::decode(newest.snapshot.clone()).unwrap_or_default().services {
+        for recorded in recorded_specs(newest) {
             let Ok(key) = ServiceName::new(&recorded.name).map(|name| name.folded()) else { continue };
             let Some((_, wanted)) = self.wanted.get(&key) else { continue };
             let names = match self.live.get(&key) {

@@ -76,9 +76,10 @@ pub fn deploy(
         draft.fence_data(spec, request);
         draft.choose_orders(spec, request);
         draft.retry_failed_job(spec);
-        let login = request.registry_logins.get(service.name()).cloned();
-        if let Err(error) = draft.put_requested(spec, login) {
-            draft.refuse(service.name(), &error);
+        let id = draft.put_service(spec.clone());
+        match login_change(id, spec, request.registry_logins.get(service.name()).cloned()) {
+            Ok(login) => draft.changes.extend(login.map(|change| (Stage::Logins, change))),
+            Err(error) => draft.refuse(service.name(), &error),
         }
         if let Some(image) = skipped {
             draft.notice_once(service.name(), &image.newer(), true);
@@ -257,20 +258,10 @@ impl StackDraft<'_> {
         }
     }
 
-    /// Plans to create or update a service.
-    fn put_requested(&mut self, spec: &ServiceSpec, login: Option<pb::RegistryLogin>) -> Result<(), ApiError> {
-        let id = self.put_service(spec.clone());
-        if let Some(change) = login_change(id, spec, login)? {
-            self.add(Stage::Logins, change);
-        }
-        Ok(())
-    }
-
     /// Returns the earlier dependencies of the services that stay although the request omits them.
     fn kept_dependencies(&self, request: &pb::StackSpec) -> Vec<pb::ServiceDependencies> {
         let requested: BTreeSet<&str> = request.services.iter().map(pb::StackService::name).collect();
-        let newest = self.history().and_then(|stack| stack.revisions.last());
-        let kept = newest.into_iter().flat_map(|newest| &newest.dependencies).filter(|earlier| {
+        let kept = self.newest().into_iter().flat_map(|newest| &newest.dependencies).filter(|earlier| {
             !requested.contains(earlier.service.as_str())
                 && self.wanted.contains_key(&earlier.service.to_ascii_lowercase())
         });

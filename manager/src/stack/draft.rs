@@ -128,6 +128,11 @@ impl<'a> StackDraft<'a> {
         if self.live.is_empty() { None } else { self.state.stack(self.name).map(|(_, stack)| stack) }
     }
 
+    /// Returns the newest revision in the stack's history.
+    pub(super) fn newest(&self) -> Option<&'a pb::StackRevision> {
+        self.history()?.revisions.last()
+    }
+
     pub(super) fn add(&mut self, stage: Stage, change: Change) {
         self.changes.push((stage, change));
     }
@@ -322,8 +327,7 @@ impl<'a> StackDraft<'a> {
         self.add_data_notices(revision.origin() == pb::StackOrigin::Rollback);
         self.put_in_order(&revision);
         let history = self.history();
-        let newest = history.and_then(|stack| stack.revisions.last());
-        self.plan.revision = newest.map_or(0, |newest| newest.number);
+        self.plan.revision = self.newest().map_or(0, |newest| newest.number);
         self.plan.changes = ended.is_some() || self.has_changes(&revision.dependencies);
         let now = Moment(revision.created_at);
         // Without a revision of its own, a later wait would report the outcome of the last deploy.

@@ -61,4 +61,4 @@ mod tests;
 mod volumes;
 
 pub use draft::StackTransaction;
-pub(crate) use revision::{has_tasks_of, source_of};
+pub(crate) use revision::{changes_since, has_tasks_of, recorded_specs, source_of};

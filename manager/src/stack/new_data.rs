@@ -12,7 +12,8 @@ use skep_proto::pb;
 use super::draft::StackDraft;
 use super::progress::stored_progress;
 use crate::data::overlap::holds_state;
-use crate::requests::steps::{all_dependencies, step_names};
+use crate::policy::all_dependencies;
+use crate::requests::steps::step_names;
 use crate::store::{DataClaim, State};
 
 /// The steps that run again, each with the services whose data is new.

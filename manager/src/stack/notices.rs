@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use skep_proto::model::stack::notice_id;
 
 use super::draft::{StackDraft, services_of};
+use super::objects::labels_change;
 use crate::store::{Change, State};
 
 const NOTICES_LABEL: &str = "skep.notices";
@@ -27,8 +28,7 @@ pub(crate) fn remember(state: &State, stack: &str, ids: &[u64]) -> Option<Change
     let ids: BTreeSet<u64> = ids.iter().copied().take(NOTICES_MAX).collect();
     let mut labels = object.spec.labels.clone();
     labels.insert(NOTICES_LABEL.to_owned(), Vec::from_iter(ids.iter().map(|id| format!("{id:x}"))).join(","));
-    let change = Change::SetObjectLabels { id: object.id, if_version: object.meta.version, labels };
-    (ids != known_notices(state, stack)).then_some(change)
+    (ids != known_notices(state, stack)).then(|| labels_change(object, labels))
 }
 
 impl StackDraft<'_> {

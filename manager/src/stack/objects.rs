@@ -30,6 +30,10 @@ pub(super) fn used_by(spec: &ServiceSpec) -> impl Iterator<Item = (ObjectKind, O
     networks.map(|id| (ObjectKind::Network, id)).chain(files)
 }
 
+pub(super) fn labels_change(object: &Object, labels: BTreeMap<String, String>) -> Change {
+    Change::SetObjectLabels { id: object.id, if_version: object.meta.version, labels }
+}
+
 impl StackDraft<'_> {
     pub(super) fn put_objects(&mut self, objects: &[pb::ObjectSpec]) -> ObjectNames {
         let mut names = ObjectNames::new();
@@ -146,10 +150,7 @@ impl StackDraft<'_> {
             if is_same { StackAction::Keep } else { StackAction::Update },
         );
         if !is_same {
-            self.add(
-                Stage::Objects,
-                Change::SetObjectLabels { id: existing.id, if_version: existing.meta.version, labels },
-            );
+            self.add(Stage::Objects, labels_change(existing, labels));
         }
         (existing.id, existing.spec.name.clone())
     }
@@ -195,10 +196,7 @@ impl StackDraft<'_> {
             let mut labels = object.spec.labels.clone();
             labels.retain(|key, _| key != NAMESPACE_LABEL && key != NAME_LABEL);
             labels.insert(OWNER_LABEL.to_owned(), self.name.to_owned());
-            self.add(
-                Stage::Objects,
-                Change::SetObjectLabels { id: object.id, if_version: object.meta.version, labels },
-            );
+            self.add(Stage::Objects, labels_change(object, labels));
             self.step(kind.word(), name, StackAction::Update);
             self.notice(format!("{kind} {name} is now external, so it no longer belongs to the stack"));
         }

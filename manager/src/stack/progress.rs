@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use prost::Message;
 use skep_proto::model::data_mark::is_wait_for_data;
-use skep_proto::model::stack::{StackContent, stack_of};
+use skep_proto::model::stack::StackContent;
 use skep_proto::model::{self, Moment, Service, ServiceId, ServiceSpec, TaskState};
 use skep_proto::pb::{self, DependencyCondition, UpdateState};
 use skep_proto::verdict::Verdict;
@@ -13,6 +12,7 @@ use skep_proto::verdict::service::reasons;
 use skep_proto::verdict::stack::verdict;
 
 use super::draft::{keep_scaled_replicas, services_of};
+use super::revision::recorded_spec;
 use crate::policy::siblings;
 use crate::requests::service_progress::service_progress;
 use crate::store::{LeaderState, State};
@@ -117,9 +117,7 @@ pub(super) fn stored_progress(state: &State, service: &Service) -> pb::ServicePr
 /// service was already returning to the spec that the deploy has.
 pub(super) fn expects_rollback(stack: &StackContent, service: &Service) -> bool {
     let wanted = || {
-        let specs = pb::StackSnapshot::decode(stack.revisions.last()?.snapshot.clone()).ok()?.services;
-        let mut spec =
-            ServiceSpec::try_from(specs.into_iter().find(|it| it.name == service.spec.name.as_str())?).ok()?;
+        let mut spec = recorded_spec(stack.revisions.last()?, service)?;
         keep_scaled_replicas(Some(&service.spec), &mut spec);
         Some(spec)
     };
@@ -164,7 +162,7 @@ fn late_failure(progress: &pb::ServiceProgress) -> Option<String> {
 /// Returns whether a service that has this dependency may start.
 pub(super) fn is_satisfied(state: &State, dependency: &pb::Dependency) -> bool {
     let Some(service) = state.service_by_name(&dependency.service) else { return true };
-    let stack = stack_of(&service.spec.labels).and_then(|name| state.stack(name));
+    let stack = state.stack_of_service(service);
     if is_waiting_itself(state, service) {
         return false;
     }
@@ -180,9 +178,9 @@ pub(super) fn is_satisfied(state: &State, dependency: &pb::Dependency) -> bool {
         }
         DependencyCondition::Completed => progress.converged && progress.running == 0,
     };
-    let is_rollback = stack.is_some_and(|(_, stack)| expects_rollback(stack, service));
+    let is_rollback = stack.is_some_and(|stack| expects_rollback(stack, service));
     // A wake has no update whose failure could end the wait.
-    let fails_to_wake = || stack.is_some_and(|(_, stack)| !stack.is_open()) && state.fails_to_wake(service);
+    let fails_to_wake = || stack.is_some_and(|stack| !stack.is_open()) && state.fails_to_wake(service);
     is_met || (dependency.optional && (failure(&progress, is_rollback).is_some() || fails_to_wake()))
 }
 
@@ -224,8 +222,7 @@ fn has_only_started(state: &State, dependency: &pb::Dependency, overdue: &BTreeS
 
 /// Returns whether the stack holds back the tasks or the update of a service.
 fn is_waiting_itself(state: &State, service: &Service) -> bool {
-    let stack = stack_of(&service.spec.labels).and_then(|name| state.stack(name));
-    stack.is_some_and(|(_, stack)| stack.jobs_before_update_of(service.id).is_some()) || state.is_held_by_stack(service)
+    state.is_update_deferred(service) || state.is_held_by_stack(service)
 }
 
 /// Returns whether old tasks of the service may still answer, or its new ones have not proved themselves.

@@ -1,20 +1,16 @@
 //! Keeps a slow deploy from overwriting a change that was made after its command began.
 
-use skep_proto::pb::{self, StackOrigin, StackState};
+use skep_proto::pb;
 
 use super::draft::StackDraft;
+use super::revision::changes_since;
 
 impl StackDraft<'_> {
     /// Returns what users have done to the stack since a client saw it as `base`. The end of a deploy
     /// that was already running does not count, and neither does its automatic rollback.
     pub(super) fn change_since(&self, base: &pb::StackBase) -> Option<String> {
         let revisions = self.history().map_or(&[][..], |stack| &stack.revisions);
-        let is_automatic = |revision: &pb::StackRevision| {
-            let undoes =
-                |it: &pb::StackRevision| it.number + 1 == revision.number && it.state() == StackState::RolledBack;
-            revision.origin() == StackOrigin::Found || revisions.iter().any(undoes)
-        };
-        if let Some(later) = revisions.iter().rfind(|it| it.number > base.revision && !is_automatic(it)) {
+        if let Some(later) = changes_since(revisions, base.revision).next_back() {
             let author = if later.author.is_empty() { "another command" } else { &later.author };
             return Some(format!("{author} has made revision {}", later.number));
         }

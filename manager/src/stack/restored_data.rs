@@ -6,13 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DesiredState, Moment, RunState, Seed, Service, TaskState};
+use skep_proto::model::{Moment, RunState, Seed, Service, TaskState};
 use skep_proto::pb;
 
 use super::draft::{StackDraft, StackTransaction};
 use super::steps::FIRST_RETRIES;
 use crate::backups::RestoredSwarm;
-use crate::requests::steps::{all_dependencies, current_run, graph_of, missed_steps};
+use crate::data::stop_task;
+use crate::policy::all_dependencies;
+use crate::requests::steps::{current_run, graph_of, missed_steps};
 use crate::store::{Change, State};
 
 /// The plan to run some steps again.
@@ -35,9 +37,14 @@ impl RestoredSwarm<'_> {
     }
 
     /// Returns the changes that keep the services which wait for a step from starting.
+    ///
+    /// They stop the tasks which these services have got before their wait began, unless a node has
+    /// them already.
     #[must_use]
     pub fn withdraw_held_tasks(self) -> Vec<Change> {
-        withdraw_held_tasks(self.0)
+        let state = self.0;
+        let tasks = state.services().filter(|it| state.is_held_by_stack(it)).flat_map(|it| state.tasks_of(it.id));
+        tasks.filter(|task| task.is_live() && task.status.state < TaskState::Assigned).map(stop_task).collect()
     }
 }
 
@@ -89,18 +96,4 @@ fn revision(mut draft: StackDraft<'_>, steps: &BTreeSet<&str>, now: Moment) -> S
     let mut transaction = draft.finish(revision, None);
     transaction.sign("restore");
     transaction
-}
-
-/// Returns the changes that stop the tasks which waiting services have got before their wait began, unless a
-/// node has them already.
-pub(crate) fn withdraw_held_tasks(state: &State) -> Vec<Change> {
-    let tasks = state.services().filter(|it| state.is_held_by_stack(it)).flat_map(|it| state.tasks_of(it.id));
-    let unplaced = tasks.filter(|task| task.is_live() && task.status.state < TaskState::Assigned);
-    unplaced
-        .map(|task| Change::SetDesired {
-            task: task.id,
-            if_version: task.meta.version,
-            desired: DesiredState::Shutdown,
-        })
-        .collect()
 }

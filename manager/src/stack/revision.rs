@@ -17,7 +17,7 @@ impl StackDraft<'_> {
     /// return to them. Failed updates are left out. Returns `None` if the history does not need
     /// this revision, for example because the specs are unchanged.
     pub(super) fn found(&self, now: Moment) -> Option<pb::StackRevision> {
-        let newest = self.history().and_then(|stack| stack.revisions.last());
+        let newest = self.newest();
         let specs: Vec<_> = self.live.values().map(|service| working_spec(self.state, service)).collect();
         let (origin, outcome) = (StackOrigin::Found.into(), outcome(StackState::Completed, ""));
         let dependencies = newest.map(|newest| newest.dependencies.clone()).unwrap_or_default();
@@ -46,7 +46,7 @@ impl StackDraft<'_> {
     /// Returns whether the services differ from this revision by more than a restart.
     pub(super) fn has_changed_since(&self, revision: &pb::StackRevision) -> bool {
         let plain = |revision: &pb::StackRevision| {
-            let mut specs = pb::StackSnapshot::decode(revision.snapshot.clone()).unwrap_or_default().services;
+            let mut specs = recorded_specs(revision);
             specs.iter_mut().filter_map(|spec| spec.task.as_mut()).for_each(|task| task.force_update = 0);
             specs
         };
@@ -55,12 +55,20 @@ impl StackDraft<'_> {
     }
 }
 
+/// Returns the specs of a revision, or none if they cannot be read.
+pub(crate) fn recorded_specs(revision: &pb::StackRevision) -> Vec<pb::ServiceSpec> {
+    pb::StackSnapshot::decode(revision.snapshot.clone()).unwrap_or_default().services
+}
+
+/// Returns the spec that a revision has for a service.
+pub(super) fn recorded_spec(revision: &pb::StackRevision, service: &Service) -> Option<ServiceSpec> {
+    recorded_specs(revision).into_iter().find(|spec| spec.name == service.spec.name.as_str())?.try_into().ok()
+}
+
 /// Returns whether a revision describes the tasks that a service has now.
 pub(crate) fn has_tasks_of(revision: &pb::StackRevision, service: &Service) -> bool {
-    let specs = pb::StackSnapshot::decode(revision.snapshot.clone()).unwrap_or_default().services;
-    let own = specs.into_iter().find(|spec| spec.name == service.spec.name.as_str());
-    let own = own.and_then(|spec| ServiceSpec::try_from(spec).ok());
-    own.is_some_and(|spec| without_counters(&spec.task) == without_counters(&service.spec.task))
+    recorded_spec(revision, service)
+        .is_some_and(|spec| without_counters(&spec.task) == without_counters(&service.spec.task))
 }
 
 /// Adds these specs to the revision, together with the ids of the objects that the specs use.
@@ -114,4 +122,16 @@ pub(crate) fn source_of<'a>(state: &'a State, stack: &str, number: u64) -> Optio
         StackOrigin::Found => number - 1,
     };
     source_of(state, stack, earlier).or(Some(revision))
+}
+
+/// Returns the revisions after the number `since` that are not the work of the managers.
+pub(crate) fn changes_since(
+    all: &[pb::StackRevision],
+    since: u64,
+) -> impl DoubleEndedIterator<Item = &pb::StackRevision> {
+    let is_automatic = move |revision: &pb::StackRevision| {
+        revision.origin() == StackOrigin::Found
+            || all.iter().any(|it| it.number + 1 == revision.number && it.state() == StackState::RolledBack)
+    };
+    all.iter().filter(move |revision| revision.number > since && !is_automatic(revision))
 }

@@ -12,7 +12,7 @@ use crate::data::review::{SpecChange, SpecOrigin};
 use crate::images::records::lost_image;
 use crate::requests::ApiError;
 use crate::requests::confine::stack_mark;
-use crate::requests::rollout::RolloutError;
+use crate::requests::rollout::{RolloutError, differs_only_by_force};
 use crate::requests::steps::{current_run, step_names};
 use crate::store::{Change, State, put_login};
 
@@ -132,8 +132,7 @@ pub(super) fn restore(
             draft.notice_for(&name, &image.earlier());
         }
     }
-    let is_repeated =
-        draft.history().and_then(|stack| stack.revisions.last()).is_some_and(|it| it.restores == target.number);
+    let is_repeated = draft.newest().is_some_and(|it| it.restores == target.number);
     if ended.is_some() || is_repeated {
         let kept = keep_new_writers(&mut draft);
         if let Some(ended) = ended.as_mut().filter(|_| !kept.is_empty()) {
@@ -225,12 +224,6 @@ pub(super) fn last_autoscaled_spec(live: &Service) -> &ServiceSpec {
 fn differs_only_by_counters(live: &ServiceSpec, wanted: &ServiceSpec) -> bool {
     let plain = |spec: &ServiceSpec| ServiceSpec { task: without_counters(&spec.task).into(), ..spec.clone() };
     plain(live) == plain(wanted)
-}
-
-fn differs_only_by_force(live: &ServiceSpec, wanted: &ServiceSpec) -> bool {
-    let mut wanted = wanted.clone();
-    wanted.task.force_update = live.task.force_update;
-    *live == wanted
 }
 
 /// Converts an update into a rollback if the new spec equals the service's previous spec. The

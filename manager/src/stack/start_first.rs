@@ -150,8 +150,7 @@ impl StackDraft<'_> {
     /// Such a revision may come from `docker stack deploy`, or from an older version of Skep.
     pub(super) fn keep_start_first(&self, spec: &mut ServiceSpec, target: &pb::StackRevision) {
         let Some(live) = self.live.get(&spec.name.folded()).map(|live| &live.spec) else { return };
-        let newest = self.history().and_then(|stack| stack.revisions.last());
-        let is_repeated = newest.is_some_and(|newest| newest.restores == target.number);
+        let is_repeated = self.newest().is_some_and(|newest| newest.restores == target.number);
         let starts_first = live.update.start_first && live.rollback.start_first;
         if starts_first && (live.task != spec.task || is_repeated) && conflict(spec).is_none() {
             spec.update.start_first = true;

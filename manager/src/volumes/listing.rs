@@ -7,6 +7,7 @@ use skep_proto::pb;
 
 use super::{Handover, HandoverJudge};
 use crate::backups::is_replaced;
+use crate::data::explain::name_of;
 use crate::store::{State, VolumeUser};
 
 /// The answers of the nodes about their volumes.
@@ -14,14 +15,13 @@ pub(super) type VolumeUsages = BTreeMap<NodeId, BTreeMap<String, pb::NodeVolumeU
 
 pub(super) fn move_entry(judge: HandoverJudge<'_>, it: &VolumeMove) -> pb::VolumeMoveEntry {
     let state = judge.state;
-    let name = |id| state.node(id).map_or_else(|| id.to_string(), |node| node.description.hostname.clone());
     let holder = if it.phase == MovePhase::Committed { it.target } else { it.source };
     let users = state.node(holder).map(|node| state.volume_users(node)).unwrap_or_default();
     let services: Vec<String> = service_names(&users, &it.volumes).collect();
     pb::VolumeMoveEntry {
         state: Some(it.into()),
-        source_name: name(it.source),
-        target_name: name(it.target),
+        source_name: name_of(state, it.source),
+        target_name: name_of(state, it.target),
         verdict: Some(judge.judge(Handover::Move(it), &services)),
         services,
     }

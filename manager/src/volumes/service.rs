@@ -29,6 +29,8 @@ use crate::sys;
 /// A listing shows no sizes for the nodes that have not answered after this time.
 const USAGE_TIME_MAX: Duration = Duration::from_secs(10);
 
+type RpcResult<T> = Result<Response<T>, Status>;
+
 /// The gRPC services `Volumes` and `VolumeAgent`.
 #[derive(Clone, Debug)]
 pub struct VolumeService {
@@ -89,7 +91,7 @@ impl Volumes for VolumeService {
     async fn list_cluster_volumes(
         &self,
         request: Request<pb::ListClusterVolumesRequest>,
-    ) -> Result<Response<pb::ClusterVolumes>, Status> {
+    ) -> RpcResult<pb::ClusterVolumes> {
         self.store.require_manager(&request)?;
         let usages = if request.get_ref().with_usage {
             self.ask_for_usage(self.able_nodes()).await
@@ -99,10 +101,7 @@ impl Volumes for VolumeService {
         Ok(Response::new(pb::ClusterVolumes { volumes: cluster_volumes(&self.store.read(), &usages), snapshot: None }))
     }
 
-    async fn move_volumes(
-        &self,
-        request: Request<pb::MoveVolumesRequest>,
-    ) -> Result<Response<pb::VolumeMoves>, Status> {
+    async fn move_volumes(&self, request: Request<pb::MoveVolumesRequest>) -> RpcResult<pb::VolumeMoves> {
         self.store.require_manager(&request)?;
         let able = self.able_nodes();
         let (mut moves, mut staying) = start(&self.store.read(), request.get_ref(), &able, sys::seed())?;
@@ -120,19 +119,13 @@ impl Volumes for VolumeService {
         Ok(self.reply(&moves, staying))
     }
 
-    async fn list_volume_moves(
-        &self,
-        request: Request<pb::ListVolumeMovesRequest>,
-    ) -> Result<Response<pb::VolumeMoves>, Status> {
+    async fn list_volume_moves(&self, request: Request<pb::ListVolumeMovesRequest>) -> RpcResult<pb::VolumeMoves> {
         self.store.require_manager(&request)?;
         let moves: Vec<_> = self.store.read().nodes().flat_map(|node| node.status.volume_moves.clone()).collect();
         Ok(self.reply(&moves, Vec::new()))
     }
 
-    async fn cancel_volume_moves(
-        &self,
-        request: Request<pb::CancelVolumeMovesRequest>,
-    ) -> Result<Response<pb::VolumeMoves>, Status> {
+    async fn cancel_volume_moves(&self, request: Request<pb::CancelVolumeMovesRequest>) -> RpcResult<pb::VolumeMoves> {
         self.store.require_manager(&request)?;
         let volume = request.into_inner().volume;
         let cancel = |state: &State| {
@@ -148,7 +141,7 @@ impl Volumes for VolumeService {
     async fn remove_cluster_volume(
         &self,
         request: Request<pb::RemoveClusterVolumeRequest>,
-    ) -> Result<Response<pb::ClusterVolumes>, Status> {
+    ) -> RpcResult<pb::ClusterVolumes> {
         self.store.require_manager(&request)?;
         let call = UserCall::of(&request);
         let change = VolumeChange { action: VolumeAction::Remove, request: request.into_inner() };
@@ -158,17 +151,14 @@ impl Volumes for VolumeService {
     async fn restore_cluster_volume(
         &self,
         request: Request<pb::RestoreClusterVolumeRequest>,
-    ) -> Result<Response<pb::ClusterVolumes>, Status> {
+    ) -> RpcResult<pb::ClusterVolumes> {
         self.store.require_manager(&request)?;
         let (call, pb::RestoreClusterVolumeRequest { volume, node }) = (UserCall::of(&request), request.into_inner());
         let request = pb::RemoveClusterVolumeRequest { volume, node, ..Default::default() };
         self.change(&call, &VolumeChange { action: VolumeAction::Restore, request }).await.map(Response::new)
     }
 
-    async fn list_stack_volumes(
-        &self,
-        request: Request<pb::ListStackVolumesRequest>,
-    ) -> Result<Response<pb::StackVolumes>, Status> {
+    async fn list_stack_volumes(&self, request: Request<pb::ListStackVolumesRequest>) -> RpcResult<pb::StackVolumes> {
         self.store.require_manager(&request)?;
         Ok(Response::new(self.stack_volumes(&request.get_ref().stack).await))
     }
@@ -176,10 +166,7 @@ impl Volumes for VolumeService {
 
 #[tonic::async_trait]
 impl VolumeAgent for VolumeService {
-    async fn report_volume_move(
-        &self,
-        request: Request<pb::VolumeMoveReport>,
-    ) -> Result<Response<pb::VolumeReportReply>, Status> {
+    async fn report_volume_move(&self, request: Request<pb::VolumeMoveReport>) -> RpcResult<pb::VolumeReportReply> {
         let (node, report) = (self.store.calling_node(&request)?, request.into_inner());
         if !self.reports.lock().admit(node, sys::now(), VOLUME_REPORT_PRICE) {
             return Err(MoveError::TooFrequent.into());

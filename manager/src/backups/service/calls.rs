@@ -21,7 +21,6 @@ use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
 use crate::backups::removal::{cancellation, removal_jobs};
 use crate::backups::restore::RestoreDraft;
 use crate::backups::{SnapshotError, automatic, holders, lost_copies, safety, schedule, sources, targets};
-use crate::caller::Caller;
 use crate::guard::UserCall;
 use crate::requests::{FreeDisks, Handover, HandoverJudge};
 use crate::store::run::review::unreviewed;
@@ -51,7 +50,7 @@ pub(super) fn shown(mut job: pb::BackupJob) -> pb::BackupJob {
 
 impl BackupService {
     fn admit<T>(&self, request: Request<T>) -> Result<(Arc<UserCall>, T), Status> {
-        Caller::of(request.extensions()).require_manager(&self.store.read())?;
+        self.store.require_manager(&request)?;
         Ok((UserCall::of(&request), request.into_inner()))
     }
 

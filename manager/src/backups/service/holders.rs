@@ -1,6 +1,6 @@
 //! Introduces the nodes that use the target `nodes` to the holders of their repositories.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use skep_proto::model::{NodeId, NodeState};
@@ -11,6 +11,7 @@ use tonic::{Request, Response, Status};
 use super::{BackupService, RpcResult};
 use crate::backups::{SnapshotError, holders};
 use crate::net::NodeLinks;
+use crate::policy::transfer_address;
 use crate::store::State;
 
 /// A request fails if the holder has not taken it after this time. The client repeats it.
@@ -30,13 +31,8 @@ fn order(state: &State, client: NodeId, request: pb::HolderRequest) -> Result<(N
     }
     let right = holders::right(state, client, holder.id, &request.path);
     let right = right.ok_or_else(|| refused("the target was removed, or the job has ended"))?;
-    let ip: Option<IpAddr> =
-        state.node(client).and_then(|node| node.status.address.parse().ok().or_else(|| node.data_path_address()));
-    let address = ip
-        .map(|ip| ip.to_canonical())
-        .zip(u16::try_from(request.port).ok())
-        .ok_or_else(|| refused("this node has no address"))?;
-    let address = SocketAddr::from(address).to_string();
+    let address = transfer_address(state, client).zip(u16::try_from(request.port).ok());
+    let address = SocketAddr::from(address.ok_or_else(|| refused("this node has no address"))?).to_string();
     Ok((
         holder.id,
         pb::HolderOrder { client: client.to_bytes(), address, path: request.path, right: right.into(), holder_name },

@@ -86,7 +86,7 @@ impl Shop {
             backup: record.name.clone(),
             target: "safe".to_owned(),
             created_at: record.saved_at().unwrap(),
-            epoch: jobs::epoch(state),
+            epoch: state.epoch_of_claims(),
             files: 1,
             ..Default::default()
         };

@@ -13,7 +13,8 @@ use skep_proto::pb::{self, ImageOrigin};
 use tonic::{Request, Response, Status};
 
 use super::ImageService;
-use crate::caller::{Caller, CallerStacks};
+use crate::caller::CallerStacks;
+use crate::data::explain::name_of;
 use crate::images::meaning::{NameLookup, NamedImage};
 use crate::images::owners::ImageUser;
 use crate::images::{ClusterImageError, records, removal};
@@ -26,6 +27,8 @@ const FIND_TIME_MAX: Duration = Duration::from_secs(2);
 /// A removal waits this long for the nodes to free the space. A slower node does so by itself.
 const SWEEP_TIME_MAX: Duration = Duration::from_secs(10);
 
+type RpcResult<T> = Result<Response<T>, Status>;
+
 /// Returns the stacks to which the caller is limited. Empty: the caller has all stacks.
 fn stacks_of<T>(request: &Request<T>) -> Vec<String> {
     request.extensions().get::<CallerStacks>().map(|stacks| stacks.0.clone()).unwrap_or_default()
@@ -33,7 +36,7 @@ fn stacks_of<T>(request: &Request<T>) -> Vec<String> {
 
 impl ImageService {
     fn admit<T>(&self, request: Request<T>) -> Result<T, Status> {
-        Caller::of(request.extensions()).require_manager(&self.store.read())?;
+        self.store.require_manager(&request)?;
         Ok(request.into_inner())
     }
 
@@ -248,37 +251,31 @@ impl ClusterImages for ImageService {
     async fn list_cluster_images(
         &self,
         request: Request<pb::ImageSelector>,
-    ) -> Result<Response<Self::ListClusterImagesStream>, Status> {
+    ) -> RpcResult<Self::ListClusterImagesStream> {
         let wanted = self.admit(request)?;
         let state = self.store.read();
         let entries = records::selected(&state, &wanted).into_iter().map(|(_, image)| {
-            let nodes = records::live_holders(&state, image).into_iter().map(|id| records::hostname(&state, id));
+            let nodes = records::live_holders(&state, image).into_iter().map(|id| name_of(&state, id));
             pb::ClusterImageEntry { image: Some(image.clone()), nodes: nodes.collect() }
         });
         Ok(Response::new(stream::iter(entries.collect::<Vec<_>>()).map(Ok).boxed()))
     }
 
-    async fn remove_cluster_image(
-        &self,
-        request: Request<pb::ImageSelector>,
-    ) -> Result<Response<pb::ImageDone>, Status> {
+    async fn remove_cluster_image(&self, request: Request<pb::ImageSelector>) -> RpcResult<pb::ImageDone> {
         self.remove(&stacks_of(&request), &self.admit(request)?).await?;
         Ok(Response::new(pb::ImageDone {}))
     }
 
-    async fn share_image(
-        &self,
-        request: Request<pb::ShareImageRequest>,
-    ) -> Result<Response<pb::ShareImageReply>, Status> {
+    async fn share_image(&self, request: Request<pb::ShareImageRequest>) -> RpcResult<pb::ShareImageReply> {
         Ok(Response::new(self.share(&stacks_of(&request), &self.admit(request)?).await?))
     }
 
-    async fn push_image(&self, request: Request<pb::PushImageRequest>) -> Result<Response<pb::ImageDone>, Status> {
+    async fn push_image(&self, request: Request<pb::PushImageRequest>) -> RpcResult<pb::ImageDone> {
         self.push(&stacks_of(&request), self.admit(request)?).await?;
         Ok(Response::new(pb::ImageDone {}))
     }
 
-    async fn get_blob_copy(&self, request: Request<pb::BlobCopyRequest>) -> Result<Response<pb::ImageDone>, Status> {
+    async fn get_blob_copy(&self, request: Request<pb::BlobCopyRequest>) -> RpcResult<pb::ImageDone> {
         self.copy_blob(self.admit(request)?).await?;
         Ok(Response::new(pb::ImageDone {}))
     }

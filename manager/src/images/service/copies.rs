@@ -8,6 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::ImageService;
 use super::orders::explain;
+use crate::data::explain::name_of;
 use crate::images::{ClusterImageError, records};
 use crate::sys;
 
@@ -70,9 +71,7 @@ impl ImageService {
                     self.board.lock().confirmed.insert((node, parts.digest.clone()), sys::now());
                     copies.holders.push(node);
                 }
-                Err(reason) => {
-                    copies.failures.push(format!("node {}: {reason}", records::hostname(&self.store.read(), node)))
-                }
+                Err(reason) => copies.failures.push(format!("node {}: {reason}", name_of(&self.store.read(), node))),
             }
         }
     }

@@ -12,6 +12,7 @@ use skep_proto::pb::image_agent_server::ImageAgent;
 use tonic::{Request, Response, Status};
 
 use super::ImageService;
+use crate::data::explain::name_of;
 use crate::images::{ClusterImageError, records, usage};
 use crate::limits::{IMAGE_COPY_TIME_MAX, IMAGE_REQUEST_PRICE};
 use crate::net::NodeFailure;
@@ -63,7 +64,7 @@ impl ImageService {
     }
 
     pub(super) fn failed_on(&self, node: NodeId, failure: NodeFailure) -> ClusterImageError {
-        ClusterImageError::Node { node: records::hostname(&self.store.read(), node), reason: explain(failure) }
+        ClusterImageError::Node { node: name_of(&self.store.read(), node), reason: explain(failure) }
     }
 
     /// Returns the blobs that a claim permits, and their holders.
@@ -88,10 +89,14 @@ impl ImageService {
         Ok(records::places(&state, image.parts.clone().unwrap_or_default(), &holders, node))
     }
 
+    /// Fails if a node sends too many requests.
+    fn count_request(&self, node: NodeId) -> Result<(), ClusterImageError> {
+        let is_admitted = self.board.lock().requests.admit(node, sys::now(), IMAGE_REQUEST_PRICE);
+        if is_admitted { Ok(()) } else { Err(ClusterImageError::Busy) }
+    }
+
     async fn deliver(&self, node: NodeId, request: pb::BlobsRequest) -> Result<(), ClusterImageError> {
-        if !self.board.lock().requests.admit(node, sys::now(), IMAGE_REQUEST_PRICE) {
-            return Err(ClusterImageError::Busy);
-        }
+        self.count_request(node)?;
         let places = self.claimed(node, request.claim.unwrap_or_default())?;
         let is_holder = places.holders.iter().any(|holder| holder.node == request.source);
         let address = places.own_address.parse().ok().zip(u16::try_from(request.port).ok()).filter(|_| is_holder);
@@ -124,9 +129,7 @@ impl ImageAgent for ImageService {
         request: Request<pb::NeededImagesRequest>,
     ) -> Result<Response<pb::NeededImages>, Status> {
         let node = self.store.calling_node(&request)?;
-        if !self.board.lock().requests.admit(node, sys::now(), IMAGE_REQUEST_PRICE) {
-            return Err(ClusterImageError::Busy.into());
-        }
+        self.count_request(node)?;
         let released = usage::released(&self.store.read(), request.into_inner().builds);
         if !released.is_empty() {
             // A former leader may not know an image, and the node would then remove it.
@@ -151,9 +154,7 @@ impl ImageAgent for ImageService {
         request: Request<pb::ImageAgentRequest>,
     ) -> Result<Response<Self::ListKeptImagesStream>, Status> {
         let node = self.store.calling_node(&request)?;
-        if !self.board.lock().requests.admit(node, sys::now(), IMAGE_REQUEST_PRICE) {
-            return Err(ClusterImageError::Busy.into());
-        }
+        self.count_request(node)?;
         // An image is stored before its protection ends, so this list comes before the state.
         let arriving: Vec<_> = self.board.lock().arriving.iter().filter_map(Weak::upgrade).collect();
         // A former leader may not know an image, and the node would then remove its copy.

@@ -78,9 +78,9 @@ impl ImageService {
     async fn remove_outdated(&self, now: Moment) -> Result<(), ClusterImageError> {
         let mut blobs = BTreeSet::new();
         let written = self.write(|state| {
-            let images = usage::outdated(state, now);
-            blobs = images.iter().flat_map(|(_, it)| &it.parts).flat_map(|it| it.blobs.keys().cloned()).collect();
-            Ok(images.into_iter().map(|(object, _)| records::removal(object)).collect())
+            let removal = usage::garbage(state, now);
+            blobs = removal.blobs;
+            Ok(removal.changes)
         });
         written.await?;
         if !blobs.is_empty() {

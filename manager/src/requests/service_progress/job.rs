@@ -3,7 +3,7 @@
 use skep_proto::model::{JobRun, JobStatus, Mode, RunState, Service, Slot, Task, TaskState};
 use skep_proto::pb;
 
-use super::{SLOTS_SHOWN_MAX, ServiceProgressBuilder, has_contact, to_u32};
+use super::{SLOTS_SHOWN_MAX, ServiceProgressBuilder, is_running, to_u32};
 use crate::store::{LeaderState, State};
 
 /// Task counts for the runs of a job. They are computed from the tasks, not read from the stored
@@ -40,11 +40,9 @@ impl JobCount {
                 run.total = run.completed + to_u32(open.count());
             }
             if run.is_active() {
-                let runs = |task: &&Task| {
-                    task.is_live() && task.status.state == TaskState::Running && has_contact(state, task)
-                };
                 let tasks = slots.iter().flat_map(|(_, tasks)| tasks).copied();
-                running += to_u32(tasks.filter(|task| task.job_iteration == iteration).filter(runs).count());
+                running +=
+                    to_u32(tasks.filter(|task| task.job_iteration == iteration && is_running(state, task)).count());
                 desired += concurrent_tasks(service.spec.mode, run);
             }
         }

@@ -4,37 +4,34 @@
 use skep_proto::model::{DesiredState, Mode, Service, Task, TaskFailure, TaskState, UpdateState};
 use skep_proto::pb;
 
-use super::{ServiceProgressBuilder, has_contact, is_on_lost_node, to_u32};
+use super::{failure_progress, is_on_lost_node, is_running, to_u32};
+use crate::store::State;
 
 /// A slot counts as failed when nodes have rejected this many of its tasks. Fewer rejections are
 /// tolerated, because another node may still accept the slot's task.
 const REJECTIONS_MAX: usize = 3;
 
 /// Returns the progress, or `None` if the service is not replicated or its update is not paused.
-pub(super) fn progress(builder: &ServiceProgressBuilder<'_>, service: &Service) -> Option<pb::PausedProgress> {
+pub(super) fn progress(state: &State, service: &Service) -> Option<pb::PausedProgress> {
     let Mode::Replicated { replicas } = service.spec.mode else { return None };
     if service.update_status.as_ref()?.state != UpdateState::Paused {
         return None;
     }
-    let state = builder.state;
     let (mut progress, mut slots, mut failed) = (pb::PausedProgress::default(), 0, None);
     for (_, tasks) in state.slots(service.id) {
         let stops = |task: &&&Task| !task.desired.is_live() && task.holds_resources() && !is_on_lost_node(state, task);
         progress.stopping += to_u32(tasks.iter().filter(stops).count());
         let kept: Vec<&Task> = tasks.iter().copied().filter(|task| task.desired != DesiredState::Remove).collect();
-        let runs = |task: &&Task| {
-            task.desired.is_live() && task.status.state == TaskState::Running && has_contact(state, task)
-        };
         let has_succeeded = final_task(&kept).is_some_and(|task| task.status.state == TaskState::Complete);
         slots += u32::from(!kept.is_empty());
-        progress.serving += u32::from(has_succeeded || kept.iter().any(runs));
+        progress.serving += u32::from(has_succeeded || kept.iter().any(|task| is_running(state, task)));
         if failed.is_none() && !has_succeeded {
             failed = failed_task(service, &kept);
         }
     }
     // Report no failure while the service is scaling down, because the orchestrator may still
     // remove the failed slot.
-    progress.failure = failed.filter(|_| slots <= replicas).map(|task| builder.failure_progress(&failure_of(task)));
+    progress.failure = failed.filter(|_| slots <= replicas).map(|task| failure_progress(state, &failure_of(task)));
     Some(progress)
 }
 

@@ -5,8 +5,8 @@
 use skep_proto::model::{Moment, Service, Task, TaskFailure, TaskState, UpdateState};
 use skep_proto::pb;
 
-use super::{ServiceProgressBuilder, has_contact};
-use crate::store::{LeaderState, State};
+use super::{failure_progress, has_contact};
+use crate::store::State;
 
 /// Returns whether the task was started because its predecessor has failed.
 pub(crate) fn follows_failure(task: &Task) -> bool {
@@ -43,8 +43,7 @@ pub(crate) fn watch_restarts(
     if let Some(task) = restarted().find(has_failed_again).filter(|_| !progress.converged) {
         let reason = format!("it has failed again soon after its restart: {}", task.status.error);
         let failure = TaskFailure { task: task.id, slot: task.slot, node: task.node, reason };
-        let leader_state = LeaderState::default();
-        progress.failure = Some(ServiceProgressBuilder::new(state, &leader_state, service).failure_progress(&failure));
+        progress.failure = Some(failure_progress(state, &failure));
     }
     proven_at
 }

@@ -56,12 +56,9 @@ impl<'a> ReleaseScope<'a> {
                 (own, own.and_then(|service| stack_of(&service.spec.labels)))
             }
         };
-        let mut others: Vec<&Service> = Vec::new();
-        for service in stack.into_iter().flat_map(|name| state.services_of_stack(name)) {
-            if !service.removing && !service.spec.mode.is_job() && own.is_none_or(|own| own.id != service.id) {
-                others.push(service);
-            }
-        }
+        let members = stack.into_iter().flat_map(|name| state.services_of_stack(name)).map(|service| &**service);
+        let is_other = |it: &&Service| !it.removing && !it.spec.mode.is_job() && own.is_none_or(|own| own.id != it.id);
+        let others = members.filter(is_other).collect();
         let is_followed = stack.is_some_and(|name| state.follower(name).is_some() || state.preview(name).is_some());
         let stack = stack.and_then(|name| state.stack(name));
         let is_deploying = stack.is_some_and(|(_, stack)| stack.state() == Some(StackState::Deploying));
@@ -191,8 +188,7 @@ impl<'a> ReleaseScope<'a> {
     pub(super) fn side(&self, deaf: &BTreeSet<ServiceId>, except: Option<ServiceId>) -> Option<Side> {
         let mut side = Some(Side::Old);
         for service in self.causes(deaf).filter(|it| Some(it.id) != except && !it.spec.mode.is_job()) {
-            let stack = stack_of(&service.spec.labels).and_then(|name| self.state.stack(name));
-            if stack.is_some_and(|(_, stack)| stack.jobs_before_update_of(service.id).is_some()) {
+            if self.state.is_update_deferred(service) {
                 continue;
             }
             let mut ready = ready_tasks(self.state, service.id).peekable();

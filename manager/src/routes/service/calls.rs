@@ -14,7 +14,6 @@ use tonic::{Request, Response, Status};
 use super::RouteService;
 use super::logs::AccessLogReader;
 use super::settings::check_settings;
-use crate::caller::Caller;
 use crate::requests::ApiError;
 use crate::routes::listing::RouteListing;
 use crate::routes::{pause, proxies};
@@ -24,11 +23,9 @@ use crate::sys;
 /// A listing waits for slow nodes for at most this time, and then shows their routes as pending.
 const NODES_WAIT_MAX: Duration = Duration::from_secs(3);
 
-impl RouteService {
-    fn require_manager<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        Ok(Caller::of(request.extensions()).require_manager(&self.store.read())?)
-    }
+type RpcResult<T> = Result<Response<T>, Status>;
 
+impl RouteService {
     fn list(&self, words: &[String]) -> Vec<pb::RouteEntry> {
         let table = self.store.edges().table.borrow().clone().unwrap_or_default();
         let reports = self.store.edges().reports.borrow().clone();
@@ -88,8 +85,8 @@ impl RouteService {
 impl Routes for RouteService {
     type RouteLogsStream = BoxStream<'static, Result<pb::RequestRecords, Status>>;
 
-    async fn list_routes(&self, request: Request<pb::ListRoutesRequest>) -> Result<Response<pb::RouteList>, Status> {
-        self.require_manager(&request)?;
+    async fn list_routes(&self, request: Request<pb::ListRoutesRequest>) -> RpcResult<pb::RouteList> {
+        self.store.require_manager(&request)?;
         let request = request.into_inner();
         let have_followed = request.awaits_nodes && self.await_nodes().await;
         let mut routes = self.list(&request.refs);
@@ -104,30 +101,21 @@ impl Routes for RouteService {
         Ok(Response::new(pb::RouteList { routes, failed_edges: self.failed_edges() }))
     }
 
-    async fn route_logs(
-        &self,
-        request: Request<pb::RouteLogsRequest>,
-    ) -> Result<Response<Self::RouteLogsStream>, Status> {
-        self.require_manager(&request)?;
+    async fn route_logs(&self, request: Request<pb::RouteLogsRequest>) -> RpcResult<Self::RouteLogsStream> {
+        self.store.require_manager(&request)?;
         let reader = AccessLogReader::open(self.clone(), request.into_inner()).await?;
         let batches = stream::unfold(reader, |mut reader| async move { Some((reader.next().await?, reader)) });
         Ok(Response::new(batches.boxed()))
     }
 
-    async fn get_edge_settings(
-        &self,
-        request: Request<pb::GetEdgeSettingsRequest>,
-    ) -> Result<Response<pb::EdgeSettings>, Status> {
-        self.require_manager(&request)?;
+    async fn get_edge_settings(&self, request: Request<pb::GetEdgeSettingsRequest>) -> RpcResult<pb::EdgeSettings> {
+        self.store.require_manager(&request)?;
         let state = self.store.read();
         Ok(Response::new(proxies::shown(state.edge_settings())))
     }
 
-    async fn set_edge_settings(
-        &self,
-        request: Request<pb::EdgeSettings>,
-    ) -> Result<Response<pb::EdgeSettings>, Status> {
-        self.require_manager(&request)?;
+    async fn set_edge_settings(&self, request: Request<pb::EdgeSettings>) -> RpcResult<pb::EdgeSettings> {
+        self.store.require_manager(&request)?;
         let edge = request.into_inner();
         check_settings(&self.store.read(), &edge)?;
         let mut cluster = Cluster::clone(self.store.read().cluster().ok_or(ApiError::NoCluster)?);
@@ -138,20 +126,14 @@ impl Routes for RouteService {
         Ok(Response::new(edge))
     }
 
-    async fn pause_routes(
-        &self,
-        request: Request<pb::PauseRoutesRequest>,
-    ) -> Result<Response<pb::PausedHosts>, Status> {
-        self.require_manager(&request)?;
+    async fn pause_routes(&self, request: Request<pb::PauseRoutesRequest>) -> RpcResult<pb::PausedHosts> {
+        self.store.require_manager(&request)?;
         let plan = pause::pause(&self.store.read(), request.into_inner(), sys::now())?;
         self.carry_out(plan).await.map(Response::new)
     }
 
-    async fn resume_routes(
-        &self,
-        request: Request<pb::ResumeRoutesRequest>,
-    ) -> Result<Response<pb::PausedHosts>, Status> {
-        self.require_manager(&request)?;
+    async fn resume_routes(&self, request: Request<pb::ResumeRoutesRequest>) -> RpcResult<pb::PausedHosts> {
+        self.store.require_manager(&request)?;
         let plan = pause::resume(&self.store.read(), &request.get_ref().r#ref)?;
         self.carry_out(plan).await.map(Response::new)
     }

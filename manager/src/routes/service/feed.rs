@@ -16,7 +16,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::RouteService;
-use crate::caller::Caller;
 use crate::limits::{EDGE_FAULT_BYTES_MAX, EDGE_FAULTS_MAX};
 use crate::requests::ApiError;
 use crate::store::{OpenQuestion, ProposeError, RouteTable, UpdateTurn};
@@ -198,7 +197,7 @@ impl EdgeAgent for RouteService {
         &self,
         request: Request<Streaming<pb::EdgeReply>>,
     ) -> Result<Response<Self::FollowRoutesStream>, Status> {
-        let node = Caller::of(request.extensions()).require_node(&self.store.read())?.node;
+        let node = self.store.calling_node(&request)?;
         // A former leader could bring back a route, or drop a rule for access.
         self.store.barrier().await.map_err(ApiError::Write)?;
         let mut tables = self.store.edges().table.subscribe();

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use skep_proto::model::network::overlays;
 use skep_proto::model::stack::{SLEEP_LABEL, stack_of};
-use skep_proto::model::{DesiredState, Moment, ObjectKind, RunState, Seed, Service, Task, UpdateState};
+use skep_proto::model::{Moment, ObjectKind, RunState, Seed, Service, UpdateState};
 use skep_proto::pb::{self, BackupJobKind, DependencyCondition};
 
+use crate::data::stop_task;
 use crate::policy::sleep_time;
 use crate::stack::draft::StackDraft;
 use crate::stack::order::{changing_dependencies, edges_of};
@@ -121,8 +122,7 @@ impl<'a> StackDraft<'a> {
 
     /// Returns the services that are no jobs, each with those that must run before it.
     fn start_order(&self) -> Vec<(&'a Service, Vec<pb::Dependency>)> {
-        let newest = self.history().and_then(|stack| stack.revisions.last());
-        let edges = edges_of(newest.map(|it| &it.dependencies[..]).unwrap_or_default());
+        let edges = edges_of(self.newest().map(|it| &it.dependencies[..]).unwrap_or_default());
         let services = || self.live.values().copied().filter(|service| !service.spec.mode.is_job());
         let names: BTreeSet<String> = services().map(|service| service.spec.name.to_string()).collect();
         let mut order: Vec<_> =
@@ -165,12 +165,7 @@ impl<'a> StackDraft<'a> {
         rollout.asleep.extend(next.iter().filter(|it| !state.is_asleep(it)).map(|service| service.id.to_bytes()));
         // The tasks stop in a transaction of this loop, so a wake never takes a stopping one for a running dependency.
         let tasks = next.iter().flat_map(|it| state.tasks_of(it.id)).filter(|task| is_closed && task.desired.is_live());
-        let stop = |it: &Task| Change::SetDesired {
-            task: it.id,
-            if_version: it.meta.version,
-            desired: DesiredState::Shutdown,
-        };
-        SleepStep::Propose(tasks.map(stop).chain([self.rollout_change(rollout)]).collect())
+        SleepStep::Propose(tasks.map(stop_task).chain([self.rollout_change(rollout)]).collect())
     }
 
     /// Lets each service that is asleep start after its dependencies.

@@ -7,10 +7,11 @@ use skep_proto::pb::DependencyCondition::Started;
 
 use super::order::{after, application, running, with};
 use super::*;
+use crate::backups::RestoredSwarm;
 use crate::data::DataView;
 use crate::fixture::node_id;
 use crate::requests::steps::later_steps;
-use crate::stack::restored_data::{StepRepetition, repeat, withdraw_held_tasks};
+use crate::stack::restored_data::{StepRepetition, repeat};
 use crate::store::DataClaim;
 
 impl World {
@@ -60,7 +61,7 @@ impl World {
         assert!(world.running_images().is_empty());
         let plan = world.plan_repetition();
         world.apply(plan.changes);
-        world.apply(withdraw_held_tasks(&world.state));
+        world.apply(RestoredSwarm(&world.state).withdraw_held_tasks());
         world.set_availability(1, Availability::Active);
         world.run_stack(20);
         world
