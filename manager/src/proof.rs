@@ -6,7 +6,7 @@
 //! newest root key. [`Store::accept_epoch_claim`] and [`Store::accept_removal`] check proofs. Only
 //! a valid proof can make a manager leave its Raft group.
 
-use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
+use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair};
 use skep_proto::model::{Cluster, NodeId};
 use skep_proto::proof::{PROOF_HEADER, epoch_name, holder_name, removed_manager_name, removed_name};
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -58,8 +58,7 @@ fn sign(cluster: &Cluster, claim: Claim) -> Result<String, rcgen::Error> {
     params.distinguished_name.push(DnType::CommonName, SUBJECT);
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     params.use_authority_key_identifier_extension = true;
-    let issuer = Issuer::from_ca_cert_pem(root.certificate, KeyPair::from_pem(root.key)?)?;
-    Ok(params.signed_by(&KeyPair::from_pem(root.key)?, &issuer)?.pem() + root.chain)
+    Ok(params.signed_by(&KeyPair::from_pem(root.key)?, &root.issuer()?)?.pem() + root.chain)
 }
 
 /// Adds a proof (a statement signed with the root key) to the gRPC metadata of a request or

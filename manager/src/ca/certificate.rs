@@ -60,6 +60,10 @@ impl<'a> Root<'a> {
             None => Self { certificate: &cluster.root_certificate, key: &cluster.root_key, chain: "", life },
         }
     }
+
+    pub(crate) fn issuer(&self) -> Result<Issuer<'static, KeyPair>, rcgen::Error> {
+        Issuer::from_ca_cert_pem(self.certificate, KeyPair::from_pem(self.key)?)
+    }
 }
 
 /// Issues a certificate for the key in the signing request, and returns it as PEM. The subject
@@ -74,8 +78,7 @@ pub fn sign_request(root: &Root<'_>, request: &str, subject: Subject, now: Momen
     }
     let mut request = CertificateSigningRequestParams::from_pem(request).map_err(CaError::Request)?;
     request.params = node_params(subject, root.life, now);
-    let key = KeyPair::from_pem(root.key).map_err(CaError::Root)?;
-    let issuer = Issuer::from_ca_cert_pem(root.certificate, key).map_err(CaError::Root)?;
+    let issuer = root.issuer().map_err(CaError::Root)?;
     let signed = request.signed_by(&issuer);
     let signed = signed.map_err(|source| CaError::Sign { name: subject.node.to_string(), source })?;
     Ok(signed.pem() + root.chain)
@@ -115,8 +118,7 @@ pub(crate) fn sign_root(key: &KeyPair, now: Moment) -> Result<String, CaError> {
 /// # Errors
 /// If one of the two roots cannot be used.
 pub(crate) fn cross_sign(old: &Root<'_>, next: &str, next_key: &str, now: Moment) -> Result<String, CaError> {
-    let key = KeyPair::from_pem(old.key).map_err(CaError::Root)?;
-    let issuer = Issuer::from_ca_cert_pem(old.certificate, key).map_err(CaError::Root)?;
+    let issuer = old.issuer().map_err(CaError::Root)?;
     let next_key = KeyPair::from_pem(next_key).map_err(CaError::NewRoot)?;
     let mut params = CertificateParams::default();
     params.distinguished_name = name_of(next).ok_or(CaError::InvalidRoot("its name cannot be read"))?;
@@ -151,7 +153,7 @@ fn dns_name(text: &str) -> SanType {
     SanType::DnsName(text.try_into().expect("ids and role names are plain ASCII"))
 }
 
-fn set_validity(params: &mut CertificateParams, life: Duration, now: Moment) {
+pub(super) fn set_validity(params: &mut CertificateParams, life: Duration, now: Moment) {
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     params.not_before = epoch + (now - BACKDATE).since(Moment(0));
     params.not_after = epoch + (now + life).since(Moment(0));

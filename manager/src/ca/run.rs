@@ -2,7 +2,7 @@
 
 pub mod rotation;
 
-use rcgen::{CertificateParams, KeyPair};
+use rcgen::KeyPair;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use skep_proto::model::{
@@ -10,7 +10,7 @@ use skep_proto::model::{
     Meta, Moment, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeState, NodeStatus, RootDigest, TokenSecret,
 };
 
-use super::certificate::{Root, Subject, sign_for_key, sign_request, sign_root};
+use super::certificate::{Root, Subject, sign_for_key, sign_root};
 use super::error::CaError;
 use super::token;
 use crate::caller::{key_of, validity};
@@ -168,12 +168,10 @@ pub(crate) fn generate_token(digest: RootDigest) -> String {
 }
 
 fn generate_identity(cluster: &Cluster, node: NodeId, now: Moment) -> Result<NodeIdentity, CaError> {
-    let key = KeyPair::generate().map_err(CaError::Key)?;
-    let request = CertificateParams::default().serialize_request(&key).and_then(|r| r.pem()).map_err(CaError::Key)?;
+    let key = KeyPair::generate().map_err(CaError::Key)?.serialize_pem();
     let subject = Subject { node, role: NodeRole::Manager, cluster: cluster.id };
-    let certificate = sign_request(&Root::of(cluster), &request, subject, now)?;
-    let (key, root) = (key.serialize_pem(), cluster.root_certificate.clone());
-    Ok(NodeIdentity { node, cluster: cluster.id, certificate, key, root })
+    let certificate = sign_for_key(&Root::of(cluster), &key, subject, now)?;
+    Ok(NodeIdentity { node, cluster: cluster.id, certificate, key, root: cluster.root_certificate.clone() })
 }
 
 /// Creates another manager for an existing cluster. Returns the manager's certificate, key and node

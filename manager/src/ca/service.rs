@@ -36,10 +36,6 @@ impl CaService {
         Self { store }
     }
 
-    pub(super) fn require_manager(&self, extensions: &http::Extensions) -> Result<(), CaError> {
-        Ok(Caller::of(extensions).require_manager(&self.store.read())?)
-    }
-
     pub(super) fn cluster(&self) -> Result<Arc<Cluster>, CaError> {
         self.store.read().cluster().cloned().ok_or(CaError::NoCluster)
     }

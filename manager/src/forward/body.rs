@@ -124,10 +124,7 @@ impl HttpBody for AttemptBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let kept = Arc::clone(&self.kept);
         let mut kept = kept.lock();
         if kept.attempts != self.number {
@@ -144,10 +141,6 @@ impl HttpBody for AttemptBody {
     fn is_end_stream(&self) -> bool {
         let kept = self.kept.lock();
         self.next >= kept.stored.len() && kept.rest.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::default()
     }
 }
 
@@ -182,41 +175,30 @@ impl<T: Unpin> HttpBody for ResponseRelay<T> {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let Some(incoming) = self.incoming.as_mut() else { return Poll::Ready(None) };
-        let frame = ready!(Pin::new(incoming).poll_frame(cx));
-        if let Some(Err(_)) = frame {
+        let Ok(frame) = ready!(Pin::new(incoming).poll_frame(cx)).transpose() else {
             self.incoming = None;
             let leader = self.leader.clone();
             return Poll::Ready(Some(Ok(error_trailers(ForwardError::LeaderLost { leader }))));
-        }
-        Poll::Ready(frame.map(|frame| frame.map_err(|_| Status::internal("the trailers already contain the error"))))
+        };
+        Poll::Ready(frame.map(Ok))
     }
 
     fn is_end_stream(&self) -> bool {
         self.incoming.as_ref().is_none_or(HttpBody::is_end_stream)
     }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::default()
-    }
 }
 
 /// A response body from this manager's own services. It ends with an error if this manager loses
 /// leadership before the response is complete.
-pub struct WhileLeading<F> {
+pub(super) struct WhileLeading<F> {
     inner: Option<Body>,
     lost: Pin<Box<F>>,
-}
-
-impl<F> std::fmt::Debug for WhileLeading<F> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("WhileLeading").field("ended", &self.inner.is_none()).finish_non_exhaustive()
-    }
 }
 
 impl<F: Future<Output = ()>> WhileLeading<F> {
     /// Creates a body that ends when the future `lost` completes.
     #[must_use]
-    pub fn new(inner: Body, lost: F) -> Self {
+    pub(super) fn new(inner: Body, lost: F) -> Self {
         Self { inner: Some(inner), lost: Box::pin(lost) }
     }
 }

@@ -135,14 +135,6 @@ pub(super) fn refusal(error: ForwardError) -> Response<Body> {
     response
 }
 
-/// Reads the [`NOT_LEADING`] response header. Returns the leader's Raft id, or 0 if the leader is
-/// unknown. Returns `None` if the header is missing.
-#[must_use]
-pub(crate) fn declined(headers: &HeaderMap) -> Option<u64> {
-    let value = headers.get(&NOT_LEADING)?;
-    Some(value.to_str().ok().and_then(|text| text.parse().ok()).unwrap_or(0))
-}
-
 #[cfg(test)]
 mod tests {
     use skep_proto::model::{ClusterId, KeyFingerprint, NodeId};

@@ -5,6 +5,7 @@ use std::fmt;
 
 use skep_proto::model::Node;
 
+use crate::group::quorum;
 use crate::store::State;
 
 /// Maximum number of managers that are listed by name in a message.
@@ -32,25 +33,15 @@ impl QuorumStatus {
     /// manager does not know yet which managers it can reach.
     #[must_use]
     pub fn new(state: &State, reachable: &BTreeSet<u64>) -> Self {
-        let is_reachable =
-            |node: &Node| node.manager.as_ref().is_some_and(|manager| reachable.contains(&manager.raft_id));
         let managers = state.managers().count();
         if reachable.is_empty() {
             return Self { managers, reachable: managers, ..Self::default() };
         }
         let id = |node: &Node| node.manager.as_ref().map_or(0, |manager| manager.raft_id);
         let silent: Vec<(u64, String)> =
-            state.managers().filter(|node| !is_reachable(node)).map(|node| (id(node), name(node))).collect();
+            state.managers().filter(|node| !reachable.contains(&id(node))).map(|node| (id(node), name(node))).collect();
         let locking = state.cluster().is_some_and(|cluster| cluster.lock.key.is_some());
-        Self {
-            managers,
-            reachable: managers - silent.len(),
-            silent,
-            behind: Vec::new(),
-            locking,
-            trust_mismatch: false,
-            is_cut_off: false,
-        }
+        Self { managers, reachable: managers - silent.len(), silent, locking, ..Self::default() }
     }
 
     /// Records which managers have missed a root rotation and still use the old root certificate.
@@ -71,12 +62,7 @@ impl QuorumStatus {
     /// Returns whether the quorum is lost: too few managers are reachable to elect a leader.
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.managers > 0 && self.reachable < self.quorum()
-    }
-
-    /// Returns the quorum size: the number of managers needed to elect a leader.
-    fn quorum(&self) -> usize {
-        self.managers / 2 + 1
+        self.managers > 0 && self.reachable < quorum(self.managers)
     }
 
     fn silent(&self) -> String {
@@ -96,7 +82,7 @@ impl QuorumStatus {
     /// works, and what to do.
     #[must_use]
     pub fn explain(&self) -> String {
-        let quorum = self.quorum();
+        let quorum = quorum(self.managers);
         if self.trust_mismatch {
             return LEFT_BEHIND.to_owned();
         }
@@ -169,7 +155,7 @@ impl fmt::Display for QuorumStatus {
     /// Writes why there is no leader, and what to do.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { managers, reachable, .. } = self;
-        let quorum = self.quorum();
+        let quorum = quorum(self.managers);
         if self.trust_mismatch {
             return f.write_str(LEFT_BEHIND);
         }

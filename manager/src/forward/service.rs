@@ -26,7 +26,7 @@ use tower::{Service, ServiceExt};
 use super::body::{AttemptBody, ReplayBody, ResponseRelay, WhileLeading};
 use super::client::{LeaderConnections, SendOutcome};
 use super::error::{ForwardError, old_nodes, stale_leader};
-use super::headers::{CALLER, RequestOrigin, declined, refusal};
+use super::headers::{CALLER, NOT_LEADING, RequestOrigin, refusal};
 use super::policy::{
     CallRoute, LeaderTarget, allows_stale_read, check_caller, is_read_only, is_small, needs_leader,
     needs_linearizable_read, route,
@@ -410,7 +410,7 @@ impl LeaderCall<'_> {
             () = self.forwarder.until_replaced(target.raft_id) => SendOutcome::Lost,
         };
         match sent {
-            SendOutcome::Answered(response) if declined(response.headers()).is_some() => {
+            SendOutcome::Answered(response) if response.headers().contains_key(NOT_LEADING) => {
                 ForwardOutcome::NotRun(stale_leader(&target.name))
             }
             SendOutcome::Answered(response) => {

@@ -19,23 +19,14 @@ const NOT_CONNECTED: &str = "not connected since the swarm was recreated";
 /// good.
 #[must_use]
 pub fn force_new_cluster(state: &State, node: NodeId, status: &ManagerStatus, now: Moment) -> Option<Transaction> {
-    let own = as_manager(state.node(node)?, status);
-    new_epoch(state, own, now)
+    new_epoch(state, state.node(node)?, status, now)
 }
 
-/// Returns the first transaction of a cluster that is restored from a backup. The new node
-/// `newcomer` becomes the only manager.
+/// Returns the first transaction of a new epoch, in which `node` is the only manager. In a cluster
+/// that is restored from a backup, this is a new node.
 #[must_use]
-pub(crate) fn restore_backup(
-    state: &State,
-    newcomer: &Node,
-    status: &ManagerStatus,
-    now: Moment,
-) -> Option<Transaction> {
-    new_epoch(state, as_manager(newcomer, status), now)
-}
-
-fn new_epoch(state: &State, own: Node, now: Moment) -> Option<Transaction> {
+pub(crate) fn new_epoch(state: &State, node: &Node, status: &ManagerStatus, now: Moment) -> Option<Transaction> {
+    let own = as_manager(node, status);
     let cluster = state.cluster()?;
     let epoch = cluster.epoch.next(now);
     // Raise the version of the autolock settings, so that former managers adopt the unlock key of
@@ -157,7 +148,7 @@ mod tests {
         let mut state = world.state;
         let known = state.nodes().next().unwrap();
         let newcomer = Node { id: node_id(9), meta: Meta::default(), manager: None, ..Node::clone(known) };
-        let first = restore_backup(&state, &newcomer, &status(), Moment(7)).unwrap();
+        let first = new_epoch(&state, &newcomer, &status(), Moment(7)).unwrap();
         let index = state.index() + 1;
         assert!(state.apply(index, vec![first], &mut ChangedObjects::default())[0].is_ok());
         assert_eq!(state.managers().map(|node| node.id).collect::<Vec<_>>(), [newcomer.id]);

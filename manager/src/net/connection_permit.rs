@@ -14,7 +14,7 @@ use super::connection_table::ConnectionTable;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The open connections of one kind, shared by all async tasks that serve them.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct SharedConnectionTable<O: Ord>(Arc<Mutex<TableState<O>>>);
 
 #[derive(Debug)]
@@ -41,12 +41,6 @@ pub struct ConnectionPermit<O: Clone + Ord> {
     owner: O,
     number: u64,
     end: CancellationToken,
-}
-
-impl<O: Ord> Clone for SharedConnectionTable<O> {
-    fn clone(&self) -> Self {
-        Self(Arc::clone(&self.0))
-    }
 }
 
 impl<O: Clone + Display + Ord> SharedConnectionTable<O> {

@@ -59,12 +59,6 @@ impl<O: Clone + Ord, H> ConnectionTable<O, H> {
         self.change(owner, |connections| connections.remove(&number));
     }
 
-    /// Returns the number of connections.
-    #[must_use]
-    pub fn count(&self) -> usize {
-        self.count
-    }
-
     fn end_oldest(&mut self, owner: &O) -> Option<H> {
         self.change(owner, |connections| connections.pop_first().map(|(_, connection)| connection))
     }
@@ -140,11 +134,11 @@ mod tests {
             let (_, displaced) = table.add(&"attacker", "attacker's");
             assert_ne!(displaced, Some("worker's"));
         }
-        assert_eq!(table.count(), 100);
+        assert_eq!(table.count, 100);
         let (_, displaced) = table.add(&"newcomer", "newcomer's");
         assert_eq!(displaced, Some("attacker's"));
         table.remove(&"worker", worker);
-        assert_eq!(table.count(), 99);
+        assert_eq!(table.count, 99);
     }
 
     #[test]
@@ -154,7 +148,7 @@ mod tests {
         assert_eq!(table.add(&"m1", 2), (1, None));
         assert_eq!(table.add(&"m1", 3), (2, Some(1)));
         table.remove(&"m1", 0);
-        assert_eq!(table.count(), 2, "a displaced connection is already removed");
+        assert_eq!(table.count, 2, "a displaced connection is already removed");
     }
 
     #[test]
@@ -195,7 +189,7 @@ mod tests {
                     table.remove(&owner, old);
                     open.remove(&(owner, old));
                 }
-                prop_assert_eq!(table.count(), open.len());
+                prop_assert_eq!(table.count, open.len());
                 prop_assert!(open.len() <= 12);
                 prop_assert_eq!(table.by_count.iter().map(|(count, _)| count).sum::<usize>(), open.len());
             }

@@ -44,11 +44,6 @@ impl<S> Metered<S> {
     pub fn lift(&mut self) {
         self.allowed = None;
     }
-
-    /// Returns the wrapped connection.
-    pub fn get_ref(&self) -> &S {
-        &self.stream
-    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Metered<S> {

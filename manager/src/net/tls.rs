@@ -61,10 +61,6 @@ impl TlsSlot {
 struct ExpiredCertificateVerifier(Arc<dyn ClientCertVerifier>);
 
 impl ClientCertVerifier for ExpiredCertificateVerifier {
-    fn offer_client_auth(&self) -> bool {
-        self.0.offer_client_auth()
-    }
-
     fn client_auth_mandatory(&self) -> bool {
         self.0.client_auth_mandatory()
     }

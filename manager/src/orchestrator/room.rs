@@ -13,6 +13,7 @@ use skep_proto::model::{DesiredState, Node, Revision, Service, Task, TaskState, 
 use super::drain::PLACEMENT_TIME_MAX;
 use super::monitor::old_beside;
 use super::plan::{PlanDraft, stop_task};
+use super::update::set_status;
 use super::view::{PlannerView, SlotTasks};
 use crate::store::{Change, State};
 
@@ -76,9 +77,7 @@ fn record_stopped_first(view: &PlannerView<'_>) -> Option<Change> {
     let status = view.service.update_status.as_ref().filter(|status| !status.stopped_first)?;
     let what = super::failure::name(status);
     let message = format!("{what} in progress; an old task stops first if it is the only obstacle for the new one");
-    let status = UpdateStatus { stopped_first: true, message, ..status.clone() };
-    let (service, if_version) = (view.service.id, view.service.meta.version);
-    Some(Change::SetUpdateStatus { service, if_version, status: Some(status) })
+    Some(set_status(view, UpdateStatus { stopped_first: true, message, ..status.clone() }))
 }
 
 /// Returns whether this waiting task fits on a node, either now or once the slot's stopping task

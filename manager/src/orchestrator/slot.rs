@@ -274,17 +274,7 @@ fn relocate(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &
 /// kept until the replacement runs. The replacement of a single-writer task is prepared, but starts
 /// only when the managers know that the old task has stopped.
 fn replace_lost(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Task, draft: &mut PlanDraft) {
-    let restarts = restart::carried_restarts(view, head);
-    let (start_after, last_created_at) = (head.start_after, tasks.last_created_at());
-    let spec_version = Some(view.next_version(head));
-    let from = SuccessorOptions {
-        replaces: Some(head.id),
-        start_after,
-        restarts,
-        failures: restart::carried_failures(view, head),
-        spec_version,
-        last_created_at,
-    };
+    let from = drain::successor_options(view, tasks, head);
     let outlasts = head.status.state == TaskState::Running;
     let stop = if outlasts { None } else { stop_task(head, DesiredState::Shutdown) };
     let waits = blockers(view, tasks).next().is_some();

@@ -17,10 +17,9 @@ use skep_proto::sys::essential_thread;
 use tokio::sync::{mpsc, watch};
 
 use super::address_book::AddressBook;
-pub use super::client::RaftHandle;
+use super::client::RaftHandle;
 use super::command::RaftCommand;
-pub use super::disk::RaftHome;
-use super::disk::{RaftDir, StartMode};
+use super::disk::{RaftDir, RaftHome, StartMode};
 use super::error::RaftError;
 use super::net::{PeerConfig, PeerStreams};
 use crate::group::{Group, Leadership};

@@ -22,7 +22,7 @@ use super::services::LocalApi;
 use crate::ca::{CaError, ClusterOptions, InitialCluster, NodeIdentity, renew_own_certificate};
 use crate::forward::quorum::QuorumStatus;
 use crate::group::{Group, Reachability};
-use crate::net::{Dialer, NetError, client_config};
+use crate::net::{Dialer, NetError};
 use crate::raft::{PeerConfig, Raft, RaftHome, RaftOptions, RaftService, StartMode};
 use crate::store::Store;
 use crate::sys::Consensus as _;
@@ -68,16 +68,14 @@ impl Manager {
         };
         let initial_cluster = InitialCluster::generate(&options).map_err(ManagerError::Keys)?;
         let identity = initial_cluster.identity().clone();
-        let managers = Vec::new();
-        let epoch = ClusterEpoch::default();
         let config = ManagerConfig {
             state_dir,
             identity: identity.clone(),
             listen,
             advertise,
-            managers,
+            managers: Vec::new(),
             node_key,
-            epoch,
+            epoch: ClusterEpoch::default(),
             newest_level,
         };
         let manager = Self::start(StartMode::Create, &config, spec.raft.into()).await?;
@@ -147,8 +145,7 @@ impl Manager {
     ) -> Result<Self, ManagerError> {
         let ManagerConfig { state_dir, identity, listen, advertise, .. } = config;
         let (store, proposals) = Store::with_newest_level(config.newest_level);
-        let NodeIdentity { certificate, key, root, .. } = identity;
-        let dialer = Dialer::new(client_config(certificate, key, root).map_err(|it| ManagerError::Port(it.into()))?);
+        let dialer = manager_client::dialer_of(identity)?;
         let (node, address) = (identity.node, advertise.clone());
         let peers = PeerConfig { dialer: dialer.clone(), node, address, store: store.clone() };
         let home = RaftHome { dir: state_dir.clone(), node_key: config.node_key.clone() };
@@ -193,7 +190,7 @@ impl Manager {
         if self.store.read().cluster().is_some() {
             return Err(ManagerError::NotEmpty);
         }
-        let first = initial_cluster.transaction(self.raft_id());
+        let first = initial_cluster.transaction(self.raft.handle().own_id());
         self.store.propose(first).await.map(|_| ()).map_err(ManagerError::Write)
     }
 
@@ -202,10 +199,6 @@ impl Manager {
         let led = tokio::time::timeout(LEADER_TIME_MAX, leader.wait_for(Option::is_some)).await;
         let missing = ManagerError::NoLeader(LEADER_TIME_MAX);
         led.ok().and_then(Result::ok).map(|_| ()).ok_or(missing)
-    }
-
-    fn raft_id(&self) -> u64 {
-        self.raft.handle().own_id()
     }
 
     fn is_alone(&self) -> bool {
@@ -274,8 +267,7 @@ impl Manager {
         let state = self.store.read();
         let (spec, root_rotating) = state.cluster().map(|cluster| (cluster.spec, cluster.rotation.is_some()))?;
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-        let managers = state.nodes().filter(|node| node.manager.is_some()).count();
-        let (nodes, managers) = (count(state.nodes().count()), count(managers));
+        let (nodes, managers) = (count(state.nodes().count()), count(state.managers().count()));
         Some(ClusterSummary { nodes, managers, spec, root_rotating, raft: self.raft.options(), levels })
     }
 

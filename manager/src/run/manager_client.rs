@@ -2,7 +2,6 @@
 //! report its address.
 
 use std::error::Error as _;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -50,9 +49,9 @@ const PROBE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Client that this manager uses to join or leave the Raft group and to report its address.
 #[derive(Debug)]
 pub(super) struct ManagerClient {
-    node: NodeId,
-    raft: RaftHandle,
-    store: Store,
+    pub(super) node: NodeId,
+    pub(super) raft: RaftHandle,
+    pub(super) store: Store,
     dialer: Dialer,
     address: String,
     managers: Vec<String>,
@@ -116,6 +115,11 @@ impl Manager {
     }
 }
 
+/// Returns a dialer that shows the certificate of this identity.
+pub(super) fn dialer_of(NodeIdentity { certificate, key, root, .. }: &NodeIdentity) -> Result<Dialer, ManagerError> {
+    client_config(certificate, key, root).map(Dialer::new).map_err(|error| ManagerError::Port(error.into()))
+}
+
 /// Asks the known managers for the cluster's Raft options, and returns the first answer. If no
 /// manager answers, returns the defaults instead of an error, because the join request that follows
 /// will fail with a clearer message.
@@ -124,8 +128,7 @@ impl Manager {
 /// If this node's identity cannot be used, or if the feature levels of this manager and of the
 /// other manager are incompatible.
 pub(super) async fn raft_options(config: &ManagerConfig) -> Result<RaftOptions, ManagerError> {
-    let NodeIdentity { certificate, key, root, .. } = &config.identity;
-    let dialer = Dialer::new(client_config(certificate, key, root).map_err(|it| ManagerError::Port(it.into()))?);
+    let dialer = dialer_of(&config.identity)?;
     for address in &config.managers {
         let probing = async {
             let channel = dialer.dial(address).await.ok()?;
@@ -148,21 +151,6 @@ async fn wait_for_vote(group: &mut watch::Receiver<Group>, own: u64) -> bool {
 }
 
 impl ManagerClient {
-    /// Returns the id of this node.
-    pub(super) fn node(&self) -> NodeId {
-        self.node
-    }
-
-    /// Returns the handle of this Raft member.
-    pub(super) fn raft(&self) -> &RaftHandle {
-        &self.raft
-    }
-
-    /// Returns the store.
-    pub(super) fn store(&self) -> &Store {
-        &self.store
-    }
-
     /// Returns the known addresses of other managers.
     pub(super) fn other_addresses(&self) -> Vec<String> {
         let mut addresses = self.addresses();
@@ -312,9 +300,7 @@ impl ManagerClient {
     /// Returns this node with its new address, or `None` if the address is unchanged.
     fn node_with_new_address(&self) -> Option<Node> {
         let state = self.store.read();
-        let own = self.raft.own_id();
-        let is_own = |node: &&Arc<Node>| node.manager.as_ref().is_some_and(|manager| manager.raft_id == own);
-        let mut node = Node::clone(state.nodes().find(is_own)?);
+        let mut node = Node::clone(state.manager(self.raft.own_id())?);
         let manager = node.manager.as_mut()?;
         if manager.address == self.address || self.address.starts_with(':') {
             return None;

@@ -57,7 +57,7 @@ impl ManagerClient {
     /// Periodically checks this manager's Raft membership, until the manager is removed or Raft
     /// stops.
     pub(super) async fn check_membership(self) {
-        let (mut group, own) = (self.raft().group(), self.raft().own_id());
+        let (mut group, own) = (self.raft.group(), self.raft.own_id());
         let mut wait = LEADERLESS_TIME.first;
         while group.wait_for(|group| !notices_removal(group, own)).await.is_ok() {
             let led = group.wait_for(|group| notices_removal(group, own));
@@ -73,12 +73,12 @@ impl ManagerClient {
     /// Verifies reports from other nodes that the cluster has a later epoch. A node may be
     /// malicious, so a manager of that epoch must confirm the report.
     pub(super) async fn check_epoch_claims(self) {
-        let mut claims = self.store().watch_unproven_epoch();
+        let mut claims = self.store.watch_unproven_epoch();
         while claims.changed().await.is_ok() {
             let Some((epoch, addresses)) = claims.borrow_and_update().clone() else { continue };
             for address in addresses.iter().take(CLAIM_MANAGERS_MAX) {
                 match timeout(ASK_TIME_MAX, self.ask_for_epoch(address)).await {
-                    Ok(Ok(claim)) if self.store().accept_epoch_claim(claim.clone()) => return,
+                    Ok(Ok(claim)) if self.store.accept_epoch_claim(claim.clone()) => return,
                     answer => {
                         tracing::debug!(
                             address,
@@ -95,7 +95,7 @@ impl ManagerClient {
 
     /// Asks the manager at this address for its epoch.
     async fn ask_for_epoch(&self, address: &str) -> Result<EpochClaim, Status> {
-        let epoch = self.store().epoch().map(|epoch| epoch.0);
+        let epoch = self.store.epoch().map(|epoch| epoch.0);
         let request = pb::RaftProbeRequest { epoch, ..pb::RaftProbeRequest::default() };
         let reply = MembershipClient::new(self.dial(address).await?).probe(request).await?.into_inner();
         let (epoch, managers) = (ClusterEpoch(reply.epoch.unwrap_or_default()), vec![address.to_owned()]);
@@ -113,7 +113,7 @@ impl ManagerClient {
             |address: String| async move { (timeout(ASK_TIME_MAX, self.ask_for_membership(&address)).await, address) };
         let mut answers: FuturesUnordered<_> = addresses.into_iter().map(ask).collect();
         while let Some((answer, address)) = answers.next().await {
-            if self.store().watch_retired().borrow().is_some() {
+            if self.store.watch_retired().borrow().is_some() {
                 return true;
             }
             match answer {
@@ -130,9 +130,9 @@ impl ManagerClient {
     /// Stops this Raft member permanently if the reply proves that it was removed or belongs to an
     /// earlier epoch. Returns whether the member was stopped.
     fn retire_if_proven(&self, reply: &pb::RaftMembershipReply, address: &str) -> bool {
-        let (store, proof) = (self.store(), reply.proof.clone());
+        let (store, proof) = (&self.store, reply.proof.clone());
         let is_proven = match interpret(store.epoch(), reply) {
-            MembershipAnswer::Gone => store.accept_removal(self.node(), self.raft().own_id(), &proof),
+            MembershipAnswer::Gone => store.accept_removal(self.node, self.raft.own_id(), &proof),
             MembershipAnswer::Later(epoch) => {
                 store.accept_epoch_claim(EpochClaim { epoch, managers: vec![address.to_owned()], proof })
             }
@@ -145,8 +145,8 @@ impl ManagerClient {
     }
 
     async fn ask_for_membership(&self, address: &str) -> Result<pb::RaftMembershipReply, Status> {
-        let epoch = self.store().epoch().map(|epoch| epoch.0);
-        let request = pb::RaftMembershipRequest { raft_id: self.raft().own_id(), epoch, managers: self.addresses() };
+        let epoch = self.store.epoch().map(|epoch| epoch.0);
+        let request = pb::RaftMembershipRequest { raft_id: self.raft.own_id(), epoch, managers: self.addresses() };
         Ok(MembershipClient::new(self.dial(address).await?).get_raft_membership(request).await?.into_inner())
     }
 }

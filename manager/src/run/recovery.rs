@@ -17,11 +17,11 @@ use tokio::time::{Instant, sleep};
 use super::config::ManagerConfig;
 use super::error::ManagerError;
 use super::manager::Manager;
+use super::manager_client::dialer_of;
 use crate::ca::run::generate_cluster;
 use crate::ca::{NodeIdentity, generate_manager};
 use crate::feature::check_level;
 use crate::membership::recovery;
-use crate::net::{Dialer, client_config};
 use crate::raft::{self, RaftError, RaftHome, RecoveredState};
 use crate::store::State;
 use crate::sys;
@@ -75,19 +75,18 @@ impl Manager {
         let address = advertise.clone();
         let rebuild = move || {
             let status = |raft_id| ManagerStatus { raft_id, address };
-            let first = |state: &_, raft_id| recovery::restore_backup(state, &node, &status(raft_id), sys::now());
-            RecoveredState::from_state(state, 0).create_dir(&home, first)
+            let first = |state: &_, raft_id| recovery::new_epoch(state, &node, &status(raft_id), sys::now());
+            RecoveredState::from_state(state).create_dir(&home, first)
         };
         run_blocking(rebuild).await?;
-        let (managers, epoch) = (Vec::new(), ClusterEpoch::default());
         let config = ManagerConfig {
             state_dir,
             identity: identity.clone(),
             listen,
             advertise,
-            managers,
+            managers: Vec::new(),
             node_key,
-            epoch,
+            epoch: ClusterEpoch::default(),
             newest_level,
         };
         let manager = Self::open(config).await?;
@@ -116,9 +115,7 @@ impl Manager {
     pub async fn reachable_managers(state: &State) -> Result<Vec<String>, ManagerError> {
         let cluster = state.cluster().ok_or(ManagerError::NoCluster)?;
         let drawn = generate_manager(cluster, NodeDescription::default(), Availability::Drain);
-        let NodeIdentity { certificate, key, root, .. } = drawn.map_err(ManagerError::Keys)?.0;
-        let dialer =
-            &Dialer::new(client_config(&certificate, &key, &root).map_err(|it| ManagerError::Port(it.into()))?);
+        let dialer = &dialer_of(&drawn.map_err(ManagerError::Keys)?.0)?;
         let managers =
             state.managers().filter_map(|node| Some((&node.description.hostname, &node.manager.as_ref()?.address)));
         let probes = managers.map(|(name, address)| async move {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use skep_proto::convert::required;
-use skep_proto::model::{Autolock, Cluster, ClusterSpec, Moment, Node, NodeState, TokenSecret, UnlockKey};
+use skep_proto::model::{Cluster, ClusterSpec, Moment, Node, NodeState, TokenSecret, UnlockKey};
 use skep_proto::pb;
 use skep_proto::pb::backup_part::Part;
 use tokio::runtime::Handle;
@@ -114,10 +114,12 @@ pub(super) fn unlock_key(store: &Store, request: &pb::UnlockKeyRequest) -> Resul
 /// Replaces the current unlock key.
 pub(super) async fn rotate_unlock_key(store: &Store) -> Result<pb::UnlockKeyReply, ApiError> {
     let new_key = new_unlock_key();
-    let key = new_key.clone();
-    let change = move |state: &State| {
+    let change = |state: &State| {
         let mut cluster = Cluster::clone(state.cluster().ok_or(ApiError::NoCluster)?);
-        cluster.lock = rotated(&cluster.lock, key.clone())?;
+        if cluster.lock.key.is_none() {
+            return Err(ApiError::AutolockOff { what: "replace" });
+        }
+        cluster.lock = cluster.lock.with_key(Some(new_key.clone()));
         Ok(Change::PutCluster(Box::new(cluster)))
     };
     propose_newest(store, change).await?;
@@ -140,13 +142,6 @@ pub(super) fn back_up(store: &Store, backups: &Arc<Semaphore>) -> Result<ReplySt
 /// Returns a new random unlock key.
 pub(super) fn new_unlock_key() -> UnlockKey {
     UnlockKey::new(sys::random_key())
-}
-
-fn rotated(lock: &Autolock, key: UnlockKey) -> Result<Autolock, ApiError> {
-    if lock.key.is_none() {
-        return Err(ApiError::AutolockOff { what: "replace" });
-    }
-    Ok(lock.with_key(Some(key)))
 }
 
 /// Returns the managers that have not yet applied the latest autolock setting or unlock key. This

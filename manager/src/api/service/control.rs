@@ -30,7 +30,7 @@ const TRIES_MAX: u32 = 8;
 pub(super) const PAGE_MAX: usize = 256;
 
 /// The Control service.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct ControlService {
     store: Store,
     history: HistoryService,
@@ -58,12 +58,6 @@ pub type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// The result of an RPC.
 type RpcResult<T> = Result<Response<T>, Status>;
-
-impl std::fmt::Debug for ControlService {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ControlService").field("own", &self.own).finish_non_exhaustive()
-    }
-}
 
 impl ControlService {
     /// Creates the service. The service relies on the listener to identify the caller of each
@@ -114,7 +108,7 @@ pub(super) async fn propose(store: &Store, change: Change) -> Result<u64, ApiErr
 /// the version of the object.
 pub(super) async fn propose_newest(
     store: &Store,
-    change: impl Fn(&State) -> Result<Change, ApiError>,
+    mut change: impl FnMut(&State) -> Result<Change, ApiError>,
 ) -> Result<u64, ApiError> {
     propose_all_newest(store, move |state| Ok(vec![change(state)?])).await
 }

@@ -1,6 +1,5 @@
 //! The RPCs for services, including their updates, job runs and rebalancing.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use skep_common::name::has_prefix;
@@ -274,19 +273,19 @@ async fn change_rollout<E: Into<ApiError>>(
     change: impl Fn(&State, &Service) -> Result<Change, E>,
 ) -> Result<pb::ServiceReply, ApiError> {
     let id = lookup::service(&store.read(), word)?.id;
-    let warnings = parking_lot::Mutex::default();
+    let mut warnings = Vec::new();
     let change = |state: &State| -> Result<Change, ApiError> {
         let service = state.service(id).ok_or_else(|| lookup::not_found("service", &id))?;
         let change = change(state, service).map_err(Into::into)?;
-        *warnings.lock() = data::admit_rollback(state, service, &change)?;
+        warnings = data::admit_rollback(state, service, &change)?;
         Ok(change)
     };
     propose_newest(store, change).await?;
-    Ok(pb::ServiceReply { warnings: warnings.into_inner(), ..reply(store, id)? })
+    Ok(pb::ServiceReply { warnings, ..reply(store, id)? })
 }
 
 pub(super) async fn begin_run(store: &Store, word: &str) -> Result<pb::RunJobReply, ApiError> {
-    let iteration = AtomicU64::new(0);
+    let mut iteration = 0;
     let change = |state: &State| {
         let service = lookup::service(state, word)?;
         let refuse = |reason: &str| not_possible("run", service, reason);
@@ -298,11 +297,11 @@ pub(super) async fn begin_run(store: &Store, word: &str) -> Result<pb::RunJobRep
             return Err(refuse(&format!("{obstacle}; wait for the end, or change --concurrency-policy")));
         }
         status.begin_run((&service.spec, service.spec_version), RunCause::User, sys::now());
-        iteration.store(status.runs.last().map_or(0, |run| run.iteration), Ordering::Relaxed);
+        iteration = status.runs.last().map_or(0, |run| run.iteration);
         Ok(Change::SetJobStatus { service: service.id, if_version: service.meta.version, status: Box::new(status) })
     };
     propose_newest(store, change).await?;
-    Ok(pb::RunJobReply { iteration: iteration.into_inner() })
+    Ok(pb::RunJobReply { iteration })
 }
 
 pub(super) async fn rebalance(store: &Store, request: &pb::RebalanceRequest) -> Result<pb::RebalanceReply, ApiError> {
@@ -362,7 +361,6 @@ fn entry(
         is_asleep: state.is_asleep(service),
         symptoms: state.symptoms(service, (leader_state, traffic), sys::now()),
         left_files: state.left_files(service).into_iter().map(|(_, sentence)| sentence).collect(),
-        left_image_files: String::new(),
         warnings: if service.removing { Vec::new() } else { warnings(state, service) },
         ..Default::default()
     })

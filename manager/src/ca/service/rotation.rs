@@ -131,7 +131,7 @@ impl Authority for CaService {
         &self,
         request: Request<pb::RotateRootRequest>,
     ) -> Result<Response<pb::RotationProgress>, Status> {
-        self.require_manager(request.extensions())?;
+        self.store.require_manager(&request)?;
         Ok(Response::new(self.begin_rotation(request.into_inner()).await?))
     }
 
@@ -139,12 +139,12 @@ impl Authority for CaService {
         &self,
         request: Request<pb::WatchRotationRequest>,
     ) -> Result<Response<Self::WatchRotationStream>, Status> {
-        self.require_manager(request.extensions())?;
+        self.store.require_manager(&request)?;
         Ok(Response::new(self.follow_rotation()?))
     }
 
     async fn abandon(&self, request: Request<pb::AbandonRequest>) -> Result<Response<pb::RotationProgress>, Status> {
-        self.require_manager(request.extensions())?;
+        self.store.require_manager(&request)?;
         Ok(Response::new(self.abandon_nodes(&request.into_inner().nodes).await?))
     }
 }

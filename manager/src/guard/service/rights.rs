@@ -14,7 +14,6 @@ use skep_proto::pb::{self, AuditKind, AuditRecord};
 use tonic::{Request, Response, Status};
 
 use super::calls::{Guard, UserCall};
-use crate::caller::Caller;
 use crate::guard::backlog::is_selected;
 use crate::guard::describe::hostname;
 use crate::guard::identity::Actor;
@@ -34,13 +33,9 @@ pub(super) fn root_digest(state: &State) -> Result<RootDigest, ApiError> {
     Ok(state.cluster().ok_or(ApiError::NoCluster)?.worker_token.parse::<JoinToken>()?.digest)
 }
 
-fn call_of<T>(request: &Request<T>) -> Arc<UserCall> {
-    Arc::clone(request.extensions().get().expect("the guard has seen the call"))
-}
-
 impl Guard {
     fn on_manager<T>(&self, request: Request<T>) -> Result<T, ApiError> {
-        Caller::of(request.extensions()).require_manager(&self.store.read())?;
+        self.store.require_manager(&request)?;
         Ok(request.into_inner())
     }
 
@@ -74,7 +69,7 @@ impl Rights for Guard {
     type ListAuditStream = BoxStream<'static, Result<AuditRecord, Status>>;
 
     async fn get_caller(&self, request: Request<pb::GetCallerRequest>) -> RpcResult<pb::CallerReply> {
-        let actor = call_of(&request).actor.clone();
+        let actor = UserCall::of(&request).actor.clone();
         self.on_manager(request)?;
         let expires_at = if let Actor::Token(token) = &actor { token.expires_at.unwrap_or_default().0 } else { 0 };
         Ok(Response::new(pb::CallerReply { name: actor.name(), rights: Some(actor.rights().into()), expires_at }))
@@ -136,12 +131,12 @@ impl Rights for Guard {
     }
 
     async fn log_in(&self, request: Request<pb::LogInRequest>) -> RpcResult<pb::CreateApiTokenReply> {
-        let call = call_of(&request);
+        let call = UserCall::of(&request);
         self.add_login(&call, self.on_manager(request)?).await.map(Response::new)
     }
 
     async fn log_out(&self, request: Request<pb::LogOutRequest>) -> RpcResult<pb::LogOutReply> {
-        let actor = call_of(&request).actor.clone();
+        let actor = UserCall::of(&request).actor.clone();
         self.on_manager(request)?;
         if let Actor::Token(token) = actor
             && token.rule_name().is_some()
@@ -174,7 +169,7 @@ impl Rights for Guard {
 #[tonic::async_trait]
 impl AuditIntake for Guard {
     async fn report_audit(&self, request: Request<pb::AuditReport>) -> RpcResult<pb::AuditReportReply> {
-        let id = Caller::of(request.extensions()).require_node(&self.store.read())?.node;
+        let id = self.store.calling_node(&request)?;
         let (node, now) = (hostname(&self.store.read(), id), sys::now());
         let is_local = |it: &AuditRecord| matches!(it.kind(), AuditKind::Refusal | AuditKind::Exec | AuditKind::Local);
         for record in

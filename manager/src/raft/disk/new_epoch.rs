@@ -73,19 +73,12 @@ impl RecoveredState {
         Ok(Self { store, term: log.hard_state().term, _dir: Some(dir) })
     }
 
-    /// Starts the new epoch from the given state, for example from a backup. `term` is the last
-    /// Raft term of this state.
+    /// Starts the new epoch from the given state, for example from a backup.
     #[must_use]
-    pub(crate) fn from_state(state: State, term: u64) -> Self {
+    pub(crate) fn from_state(state: State) -> Self {
         let (store, _) = Store::new();
         store.install(state);
-        Self { store, term, _dir: None }
-    }
-
-    /// Returns the store with the recovered state.
-    #[must_use]
-    pub fn store(&self) -> &Store {
-        &self.store
+        Self { store, term: 0, _dir: None }
     }
 
     /// Creates the new directory and archives the old one. The callback `first` receives the state
