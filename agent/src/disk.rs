@@ -15,7 +15,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags};
 use rustix::io::Errno;
-use skep_common::disk::file_error;
+use skep_common::disk::{file_error, if_exists};
 use skep_proto::disk::{allocate, create_private_dir, replace, sync_parent, wipe};
 use skep_proto::model::{ClusterEpoch, NodeRole};
 
@@ -25,6 +25,12 @@ use crate::vault::Vault;
 use crate::vault::disk::list_key::{self, ListKey};
 use crate::vault::disk::random;
 use crate::worker::TaskList;
+
+const LIST_FILE: &str = "tasks";
+const MANAGERS_FILE: &str = "managers.json";
+
+/// The epoch file keeps its old name for compatibility with existing nodes.
+const EPOCH_FILE: &str = "era";
 
 /// Maximum size of a file that the agent reads. A list of 100,000 tasks needs a tenth of this size.
 const FILE_LEN_MAX: u64 = 256 << 20;
@@ -65,7 +71,7 @@ impl Files {
     /// # Errors
     /// If the file cannot be read or is damaged.
     pub fn read_list(&self) -> Result<TaskList, AgentError> {
-        let path = self.list_path();
+        let path = self.dir.join(LIST_FILE);
         match read_bounded(&path) {
             Ok(bytes) => record::decode(&bytes, &self.key).map_err(|source| AgentError::Corrupt { path, source }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(TaskList::default()),
@@ -78,7 +84,7 @@ impl Files {
     /// # Errors
     /// If the disk is full or broken. After an error, the old list is still there.
     pub(crate) fn write_list(&self, list: &record::EncodedList) -> Result<(), AgentError> {
-        let path = self.list_path();
+        let path = self.dir.join(LIST_FILE);
         let bytes = self.encoder.lock().encode(list, &self.key, &random());
         exchange(&path, &bytes).map_err(file_error::<AgentError>("write", &path))
     }
@@ -106,7 +112,7 @@ impl Files {
     /// only speed up the search for a manager.
     #[must_use]
     pub(crate) fn read_managers(&self) -> Vec<String> {
-        let bytes = read_bounded(&self.managers_path()).unwrap_or_default();
+        let bytes = read_bounded(&self.dir.join(MANAGERS_FILE)).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
@@ -118,7 +124,7 @@ impl Files {
     /// # Panics
     /// Never: a list of strings is always valid JSON.
     pub(crate) fn write_managers(&self, managers: &[String]) -> Result<(), AgentError> {
-        let path = self.managers_path();
+        let path = self.dir.join(MANAGERS_FILE);
         let text = serde_json::to_vec_pretty(managers).expect("a list of strings is always valid JSON");
         replace(&path, &text, 0o600).map_err(file_error::<AgentError>("write", &path))
     }
@@ -127,7 +133,7 @@ impl Files {
     /// agent gets the epoch again when it connects to a manager.
     #[must_use]
     pub(crate) fn read_epoch(&self) -> ClusterEpoch {
-        let bytes = read_bounded(&self.epoch_path()).unwrap_or_default();
+        let bytes = read_bounded(&self.dir.join(EPOCH_FILE)).unwrap_or_default();
         let number = String::from_utf8(bytes).ok().and_then(|text| text.trim_end().parse().ok());
         number.map(ClusterEpoch).unwrap_or_default()
     }
@@ -137,7 +143,7 @@ impl Files {
     /// # Errors
     /// If the disk is full or broken. After an error, the old epoch is still there.
     pub(crate) fn write_epoch(&self, epoch: ClusterEpoch) -> Result<(), AgentError> {
-        let path = self.epoch_path();
+        let path = self.dir.join(EPOCH_FILE);
         replace(&path, format!("{}\n", epoch.0).as_bytes(), 0o600).map_err(file_error::<AgentError>("write", &path))
     }
 
@@ -146,22 +152,7 @@ impl Files {
     /// # Errors
     /// If the directory cannot be removed.
     pub fn remove(&self) -> Result<(), AgentError> {
-        let path = self.dir.clone();
-        fs::remove_dir_all(&path).map_err(file_error::<AgentError>("write", &path))
-    }
-
-    fn list_path(&self) -> PathBuf {
-        self.dir.join("tasks")
-    }
-
-    /// Returns the path of the epoch file. The file keeps its old name `era` for compatibility with
-    /// existing nodes.
-    fn epoch_path(&self) -> PathBuf {
-        self.dir.join("era")
-    }
-
-    fn managers_path(&self) -> PathBuf {
-        self.dir.join("managers.json")
+        fs::remove_dir_all(&self.dir).map_err(file_error("write", &self.dir))
     }
 }
 
@@ -225,11 +216,7 @@ fn allocated(path: &Path, bytes: u64) -> io::Result<File> {
 /// # Errors
 /// If a system call fails. The new content may already be there.
 pub(crate) fn replace_and_wipe(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let before = match OpenOptions::new().write(true).open(path) {
-        Ok(before) => Some(before),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => return Err(error),
-    };
+    let before = if_exists(OpenOptions::new().write(true).open(path))?;
     replace(path, bytes, mode)?;
     before.map_or(Ok(()), |before| wipe(&before))
 }

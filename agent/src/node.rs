@@ -7,7 +7,6 @@
 //! code.
 
 mod effect;
-mod networks;
 mod shutdown;
 mod task_list;
 
@@ -18,6 +17,7 @@ use skep_proto::model::{ClusterEpoch, Moment, NodeDescription, NodeId, Seed, Tas
 use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as ToManager;
 use skep_proto::pb::manager_message::Message as FromManager;
+use skep_proto::pb::network_change::Change;
 
 pub use self::effect::NodeEffect;
 use self::shutdown::Shutdown;
@@ -211,11 +211,6 @@ impl NodeMachine {
         [self.worker.wake_at(), self.writes.wake_at(), session, ending].into_iter().flatten().min()
     }
 
-    /// Tells the state machine that the stream to a manager is now open.
-    pub fn connected(&mut self, now: Moment) -> Vec<NodeEffect> {
-        self.session_step(now, AgentSessionInput::Connected)
-    }
-
     /// Handles a failed connection or the end of the stream.
     pub fn lost(&mut self, now: Moment) -> Vec<NodeEffect> {
         if self.ending.is_some() {
@@ -283,6 +278,17 @@ impl NodeMachine {
     fn leader_confirmed(&mut self, now: Moment, seq: u64) -> Vec<NodeEffect> {
         let Some((contact, effects)) = self.worker.leader_confirmed(now, seq) else { return Vec::new() };
         [NodeEffect::StoreContact(contact)].into_iter().chain(self.apply_worker_effects(now, effects)).collect()
+    }
+
+    /// Handles a page of network changes. If the data path settings arrive in the middle of a
+    /// session, the managers have just reached feature level 3. The node then sends its description
+    /// again, because managers below that level may have dropped the node's key and address.
+    pub(super) fn receive_networks(&self, page: pb::NetworkUpdate) -> Vec<NodeEffect> {
+        let is_data_path = |change: &pb::NetworkChange| matches!(change.change, Some(Change::DataPath(_)));
+        let is_late = !page.complete && page.changes.iter().any(is_data_path);
+        let description =
+            is_late.then(|| NodeEffect::Send(ToManager::Description(Box::new((&self.description).into()))));
+        [NodeEffect::UpdateNetworks(page)].into_iter().chain(description).collect()
     }
 
     /// Adjusts the heartbeat interval, so that several heartbeats fit into each task's disconnect

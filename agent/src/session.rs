@@ -215,7 +215,7 @@ impl ManagerSession {
             (SessionPhase::Removed, _) => Vec::new(),
             (_, AgentSessionInput::Tick) => self.tick(now),
             (_, AgentSessionInput::AddManager(address)) => self.add_manager(now, address),
-            (SessionPhase::Waiting { .. }, _) | (_, AgentSessionInput::Connected) => Vec::new(),
+            (SessionPhase::Waiting { .. }, _) => Vec::new(),
             (_, AgentSessionInput::Lost) => self.lost(now),
             (_, AgentSessionInput::Welcome { heartbeat, managers }) => self.welcome(now, heartbeat, managers),
             (_, AgentSessionInput::Heartbeat(period)) => self.set_heartbeat(now, period),

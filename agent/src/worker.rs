@@ -256,11 +256,6 @@ impl Worker {
         self.fence(order.task);
     }
 
-    /// Kills and removes all tasks, because the node leaves the cluster.
-    pub fn leave(&mut self, now: Moment) -> Vec<WorkerEffect> {
-        self.forget_all(now, true)
-    }
-
     /// Returns the longest time that a task may take to stop.
     pub(crate) fn longest_grace(&self) -> Duration {
         self.tasks.keys().map(|id| self.grace(*id, false)).max().unwrap_or_default()
@@ -299,7 +294,7 @@ impl Worker {
             return None;
         }
         Some(match effect {
-            TaskEffect::Prepare => return self.prepare(id),
+            TaskEffect::Prepare => WorkerEffect::Prepare(self.order(id)?),
             TaskEffect::CancelStep => WorkerEffect::CancelStep(id),
             TaskEffect::Start => WorkerEffect::Start(id),
             TaskEffect::Wait => WorkerEffect::Wait(id),
@@ -322,15 +317,10 @@ impl Worker {
         self.tasks.get(&id).is_some_and(|held| held.machine.state().is_terminal())
     }
 
-    fn prepare(&self, id: TaskId) -> Option<WorkerEffect> {
+    fn order(&self, id: TaskId) -> Option<TaskOrder> {
         let held = self.tasks.get(&id)?;
         let template = self.template(held)?;
-        Some(WorkerEffect::Prepare(TaskOrder {
-            task: id,
-            slot: held.slot,
-            node: self.node,
-            template: Arc::clone(template),
-        }))
+        Some(TaskOrder { task: id, slot: held.slot, node: self.node, template: Arc::clone(template) })
     }
 
     fn template(&self, held: &WorkerTask) -> Option<&Arc<Template>> {

@@ -249,7 +249,7 @@ impl SimAgent {
         }
         if daemon.is_removed && daemon.machine.ending().is_none() {
             ctx.log(format_args!("agent {index} leaves because it was removed"));
-            let effects = daemon.machine.leave(now);
+            let effects = daemon.machine.leave(now, true);
             self.apply_effects(ctx, effects);
         }
         self.end_or_set_timer(ctx, now);
@@ -363,7 +363,7 @@ impl SimAgent {
     pub(crate) fn receive_packet(&mut self, ctx: &mut SimContext, conn: ConnId, packet: Packet) -> Vec<Observation> {
         let Some(daemon) = self.daemon.as_mut().filter(|daemon| daemon.conn == Some(conn)) else { return Vec::new() };
         match packet {
-            Packet::Accept => self.run_machine(ctx, NodeMachine::connected),
+            Packet::Accept => self.run_machine(ctx, |_, _| Vec::new()),
             Packet::FromManager(message) => {
                 let Some(message) = message.message else { return Vec::new() };
                 if let FromManager::Assignments(assignments) = &message {
@@ -391,7 +391,7 @@ impl SimAgent {
     /// Makes the node leave the cluster permanently.
     pub(crate) fn leave(&mut self, ctx: &mut SimContext) -> Vec<Observation> {
         ctx.log(format_args!("agent {} was asked to leave", self.index));
-        self.run_machine(ctx, |machine, now| machine.leave_with(now, false))
+        self.run_machine(ctx, |machine, now| machine.leave(now, false))
     }
 
     /// Kills the agent, or cuts the power of the whole machine. If the agent is killed while it

@@ -79,9 +79,8 @@ impl Validity {
     /// Never: the random number is below 301, so it fits in a `u32`.
     #[must_use]
     pub fn renew_at(&self, mut seed: Seed) -> Moment {
-        let whole = self.until.since(self.from);
         let share = u32::try_from(seed.draw() % 301).expect("a remainder of 301 fits");
-        let wait = whole / 1000 * (500 + share);
+        let wait = self.length() / 1000 * (500 + share);
         self.from + wait
     }
 

@@ -3,7 +3,6 @@
 use std::error::Error;
 use std::path::PathBuf;
 
-use skep_proto::model::token::TokenError;
 use skep_proto::tls::TlsError;
 
 use crate::vault::VaultError;
@@ -11,9 +10,6 @@ use crate::vault::VaultError;
 /// The reason why a machine has no identity. These messages are shown to the user of `swarm join`.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The text is not a join token.
-    #[error(transparent)]
-    Token(#[from] TokenError),
     /// No manager could be reached.
     #[error(
         "reach a manager at {address}: check that a manager is there, not a worker, and that its port is open to this machine"
@@ -100,7 +96,7 @@ impl IdentityError {
     #[must_use]
     pub fn is_final(&self) -> bool {
         match self {
-            Self::Token(_) | Self::WrongCluster { .. } => true,
+            Self::WrongCluster { .. } => true,
             Self::NotAdmitted { is_final, .. } => *is_final,
             _ => false,
         }

@@ -38,14 +38,10 @@ impl NodeMachine {
         goodbye(false)
     }
 
-    /// Leaves the cluster: kills and removes all tasks, then sends the goodbye message. The message
-    /// tells the managers that no task runs on this node any more.
-    pub fn leave(&mut self, now: Moment) -> Vec<NodeEffect> {
-        self.leave_with(now, true)
-    }
-
-    /// Like [`Self::leave`]. Without `hurry`, each task gets its grace period, in which it can save its data.
-    pub fn leave_with(&mut self, now: Moment, hurry: bool) -> Vec<NodeEffect> {
+    /// Leaves the cluster: stops and removes all tasks, then sends the goodbye message. The message
+    /// tells the managers that no task runs on this node any more. Without `hurry`, each task gets its
+    /// grace period, in which it can save its data.
+    pub fn leave(&mut self, now: Moment, hurry: bool) -> Vec<NodeEffect> {
         let grace =
             if hurry { Duration::ZERO } else { skep_proto::model::stop::stop_time_max(self.worker.longest_grace()) };
         self.ending = Some(Shutdown { until: now + grace + LEAVE_MAX, finish_until: None, leaving: true });

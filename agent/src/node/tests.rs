@@ -41,7 +41,7 @@ fn node_keeps_its_error_message_when_its_description_changes() {
 fn node_resends_its_description_if_the_data_path_changes() {
     let mut machine = NodeMachine::new(NodeId::new(1), String::new(), Vec::new(), Seed::new(1), Moment(0));
     let mut sends = |complete| {
-        let change = Some(pb::network_change::Change::DataPath(pb::DataPath::default()));
+        let change = Some(Change::DataPath(pb::DataPath::default()));
         let networks =
             pb::NetworkUpdate { complete, changes: vec![pb::NetworkChange { change }], ..Default::default() };
         let message = pb::Assignments { networks: Some(networks), ..pb::Assignments::default() };
@@ -192,7 +192,7 @@ fn heartbeat_confirmation_from_an_earlier_session_is_ignored() {
 fn agent_removes_all_tasks_before_leaving_the_swarm() {
     let (mut machine, _) = fenced();
     machine.step(Moment(0), TaskId::new(7), TaskInput::Prepared(Ok(())));
-    let effects = machine.leave(Moment(0));
+    let effects = machine.leave(Moment(0), true);
     assert!(matches!(effects.as_slice(), [NodeEffect::Stop(..)]), "{effects:?}");
     assert!(
         !heartbeats(&machine.tick(machine.session().wake_at().unwrap())).is_empty(),

@@ -196,10 +196,11 @@ impl Agent {
     /// See [`Agent::start_with`]. Also if the identity cannot be used for TLS.
     pub async fn start(config: AgentConfig, executor: Arc<dyn Executor>) -> Result<Self, AgentError> {
         let connector = Arc::new(TlsConnect::new(&config.identity)?);
-        Self::start_with(config, executor, connector).await
+        Self::start_with(config, executor, connector, None).await
     }
 
-    /// Starts an agent that connects to managers with `connector`.
+    /// Starts an agent that connects to managers with `connector`. For `copy_notice`, see
+    /// [`Agent::start_as_copy`].
     ///
     /// # Errors
     /// If the agent's files cannot be read, the containers of this node cannot be listed, or the
@@ -208,8 +209,15 @@ impl Agent {
         config: AgentConfig,
         executor: Arc<dyn Executor>,
         connector: Arc<dyn Connect>,
+        copy_notice: Option<String>,
     ) -> Result<Self, AgentError> {
-        Self::launch(config, executor, connector, None).await
+        let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
+        let (mut driver, view) = Driver::open(config, Arc::clone(&executor), connector, inbox).await?;
+        if let Some(notice) = copy_notice {
+            driver.mark_as_copy(notice);
+        }
+        executor.use_view(view.clone());
+        Ok(Self { commands, view, driver: tokio::spawn(essential("the agent's loop", driver.run())) })
     }
 
     /// Starts an agent on a machine that has a copy of a running node's disk. The agent asks for no
@@ -223,22 +231,7 @@ impl Agent {
         notice: String,
     ) -> Result<Self, AgentError> {
         let connector = Arc::new(TlsConnect::new(&config.identity)?);
-        Self::launch(config, executor, connector, Some(notice)).await
-    }
-
-    async fn launch(
-        config: AgentConfig,
-        executor: Arc<dyn Executor>,
-        connector: Arc<dyn Connect>,
-        copy_notice: Option<String>,
-    ) -> Result<Self, AgentError> {
-        let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
-        let (mut driver, view) = Driver::open(config, Arc::clone(&executor), connector, inbox).await?;
-        if let Some(notice) = copy_notice {
-            driver.mark_as_copy(notice);
-        }
-        executor.use_view(view.clone());
-        Ok(Self { commands, view, driver: tokio::spawn(essential("the agent's loop", driver.run())) })
+        Self::start_with(config, executor, connector, Some(notice)).await
     }
 
     /// Returns a channel with the current state of the agent.

@@ -219,9 +219,7 @@ impl Driver {
                 }
             }
             DriverEvent::Described(None) => self.describer.data_changed(now),
-            DriverEvent::Renewed(result) => {
-                self.renewal.end(now, result, &*self.connector);
-            }
+            DriverEvent::Renewed(result) => self.renewal.end(now, result, &*self.connector),
             DriverEvent::Tick => self.tick(now),
         }
     }
@@ -275,7 +273,7 @@ impl Driver {
                 let effects = self.machine.add_manager(now, address);
                 self.apply(now, effects);
             }
-            AgentCommand::UseIdentity(identity) => self.renewal.use_identity(now, *identity, &*self.connector),
+            AgentCommand::UseIdentity(identity) => self.renewal.end(now, Ok(*identity), &*self.connector),
             AgentCommand::Stop(answer) => {
                 self.steps.cancel_all_steps();
                 let effects = self.machine.stop(now);
@@ -285,7 +283,7 @@ impl Driver {
             AgentCommand::Leave(answer) => {
                 // The tasks of a removed node may have successors already, on the same shared storage.
                 let hurry = self.view.borrow().removed;
-                let effects = self.machine.leave_with(now, hurry);
+                let effects = self.machine.leave(now, hurry);
                 self.answer = Some(answer);
                 self.apply(now, effects);
             }
@@ -315,7 +313,7 @@ impl Driver {
                 self.link.inspect(&message, self.machine.session().manager(), &self.executor);
                 self.machine.receive(now, message)
             }
-            LinkEvent::Connected => self.machine.connected(now),
+            LinkEvent::Connected => Vec::new(),
             LinkEvent::Lost(reason) => self.lost(now, &reason),
             LinkEvent::TrustMismatch => {
                 self.trust_mismatch.insert(self.machine.session().manager().to_owned());
@@ -353,7 +351,7 @@ impl Driver {
                     hello.network_parts = self.executor.network_digests();
                     self.link.connect(address, *hello, self.machine.session().extra_connect_time());
                 }
-                NodeEffect::Send(message) => self.link.send(self.link.with_time(message)),
+                NodeEffect::Send(message) => self.link.send(message),
                 NodeEffect::StoreContact(contact) => self.storage.store_contact(contact),
                 NodeEffect::SessionOpened => self.session_opened(),
                 NodeEffect::StoreEpoch(epoch) => self.storage.store_epoch(epoch),

@@ -76,6 +76,23 @@ struct LinkStream {
     measurement: Option<AbortOnDropHandle<()>>,
 }
 
+impl LinkStream {
+    /// Records a latency measurement. Only the minimum is kept, because higher values can include
+    /// queueing time on either machine.
+    fn measured(&mut self, delay: Duration) {
+        self.delay = Some(self.delay.map_or(delay, |known| known.min(delay)));
+    }
+
+    fn receive(&mut self, message: FromManager) -> LinkEvent {
+        if let FromManager::HeartbeatAck(_) = message
+            && let Some(beat) = self.beat.take()
+        {
+            self.measured(beat.elapsed() / 2);
+        }
+        LinkEvent::Message(message)
+    }
+}
+
 enum LinkState {
     Idle,
     Connecting(BoxFuture<'static, Result<LinkStream, ConnectError>>),
@@ -109,16 +126,22 @@ impl SessionLink {
 
     /// Returns whether the queue can accept another report.
     pub(crate) fn has_room(&self) -> bool {
-        self.outbound().is_some_and(|out| out.capacity() > OUTBOUND_MAX / 2)
+        let LinkState::Open(stream) = &self.state else { return false };
+        stream.outbound.as_ref().is_some_and(|out| out.capacity() > OUTBOUND_MAX / 2)
     }
 
     /// Sends a message if there is a stream and the queue is not full. Callers must check
     /// [`SessionLink::has_room`] first if the message must not be lost.
-    pub(crate) fn send(&mut self, message: ToManager) {
-        if let (LinkState::Open(stream), ToManager::Heartbeat(_)) = (&mut self.state, &message) {
+    pub(crate) fn send(&mut self, mut message: ToManager) {
+        let LinkState::Open(stream) = &mut self.state else { return };
+        if let ToManager::Heartbeat(heartbeat) = &mut message {
+            // Add the wall-clock time. The state machine cannot do this, because its clock is monotonic
+            // and may differ from the wall clock.
+            heartbeat.clock_ms = wall().0;
+            heartbeat.delay_ms = stream.delay.map_or(0, millis);
             stream.beat = Some(Instant::now());
         }
-        if let Some(out) = self.outbound() {
+        if let Some(out) = &stream.outbound {
             // If the channel is full or closed, the stream will soon be lost. The next session
             // sends everything again.
             let _ = out.try_send(pb::AgentMessage { message: Some(message) });
@@ -186,71 +209,20 @@ impl SessionLink {
     /// Measures the connection latency, and warns about clock skew between this node and the
     /// manager.
     fn compare_clocks(&mut self, welcome: &pb::Welcome, manager: &str) {
-        let Some((sent, round)) = self.hello_sent() else { return };
+        let LinkState::Open(stream) = &mut self.state else { return };
+        let (sent, round) = (stream.hello_sent.0, stream.hello_sent.1.elapsed());
         let (received, answered) = (Moment(welcome.hello_ms), Moment(welcome.clock_ms));
         let Some(ClockOffset { ahead_ms, delay }) = clock_offset(sent, round, received, answered) else { return };
-        self.measured(delay);
+        stream.measured(delay);
         if ahead_ms.unsigned_abs() >= CLOCK_OFF_MS {
             tracing::warn!(manager, ahead_ms, "this machine's clock differs from the manager's by more than a second");
         }
-    }
-
-    /// Adds the wall-clock time to a heartbeat. The state machine cannot do this, because its clock
-    /// is monotonic and may differ from the wall clock.
-    pub(crate) fn with_time(&self, message: ToManager) -> ToManager {
-        match message {
-            ToManager::Heartbeat(pb::Heartbeat { seq, .. }) => {
-                ToManager::Heartbeat(pb::Heartbeat { clock_ms: wall().0, delay_ms: millis(self.delay()), seq })
-            }
-            other => other,
-        }
-    }
-
-    /// Returns the wall-clock time at which the hello message was sent, and the time that has
-    /// passed since then.
-    fn hello_sent(&self) -> Option<(Moment, Duration)> {
-        match &self.state {
-            LinkState::Open(stream) => Some((stream.hello_sent.0, stream.hello_sent.1.elapsed())),
-            _ => None,
-        }
-    }
-
-    /// Returns how long a message takes to reach the manager, or zero if this is not known yet.
-    fn delay(&self) -> Duration {
-        match &self.state {
-            LinkState::Open(stream) => stream.delay.unwrap_or_default(),
-            _ => Duration::ZERO,
-        }
-    }
-
-    /// Records a latency measurement. Only the minimum is kept, because higher values can include
-    /// queueing time on either machine.
-    fn measured(&mut self, delay: Duration) {
-        if let LinkState::Open(stream) = &mut self.state {
-            stream.delay = Some(stream.delay.map_or(delay, |known| known.min(delay)));
-        }
-    }
-
-    fn receive(&mut self, message: FromManager) -> LinkEvent {
-        if let (LinkState::Open(stream), FromManager::HeartbeatAck(_)) = (&mut self.state, &message)
-            && let Some(beat) = stream.beat.take()
-        {
-            self.measured(beat.elapsed() / 2);
-        }
-        LinkEvent::Message(message)
     }
 
     /// Returns the connection of the open stream, for other calls to the same manager.
     pub(crate) fn channel(&self) -> Option<Channel> {
         match &self.state {
             LinkState::Open(stream) => Some(stream.channel.clone()),
-            _ => None,
-        }
-    }
-
-    fn outbound(&self) -> Option<&mpsc::Sender<pb::AgentMessage>> {
-        match &self.state {
-            LinkState::Open(stream) => stream.outbound.as_ref(),
             _ => None,
         }
     }
@@ -264,7 +236,7 @@ impl SessionLink {
                 self.opened(result)
             }
             LinkState::Open(stream) => match stream.inbound.message().await {
-                Ok(Some(pb::ManagerMessage { message: Some(message) })) => self.receive(message),
+                Ok(Some(pb::ManagerMessage { message: Some(message) })) => stream.receive(message),
                 Ok(Some(_)) => LinkEvent::Lost("the manager sent a message that this version does not know".into()),
                 Ok(None) => LinkEvent::Lost("the manager closed the session".into()),
                 Err(status) => LinkEvent::Lost(status.to_string()),

@@ -128,12 +128,6 @@ impl Renewal {
         self.under_way = Some(fetch_from_any(managers, connector, current, vault).boxed());
     }
 
-    /// Uses a certificate that the manager on this machine has issued.
-    pub(crate) fn use_identity(&mut self, now: Moment, identity: Identity, connector: &dyn Connect) {
-        self.under_way = None;
-        self.end(now, Ok(identity), connector);
-    }
-
     /// Requests the next certificate if it is due.
     pub(crate) fn begin(&mut self, now: Moment, channel: Channel, manager: &str) {
         if self.under_way.is_some() || self.due.is_none_or(|due| due > now) {
@@ -150,13 +144,9 @@ impl Renewal {
         }
     }
 
-    /// Handles the result of [`Renewal::next`]. Returns `true` if there is a new identity.
-    pub(crate) fn end(
-        &mut self,
-        now: Moment,
-        result: Result<Identity, IdentityError>,
-        connector: &dyn Connect,
-    ) -> bool {
+    /// Handles the result of [`Renewal::next`]. Also takes a certificate that the manager on this
+    /// machine has issued, and then drops the request that is under way.
+    pub(crate) fn end(&mut self, now: Moment, result: Result<Identity, IdentityError>, connector: &dyn Connect) {
         self.under_way = None;
         let result = result.and_then(|identity| connector.renew(&identity).map(|()| identity));
         match result {
@@ -167,7 +157,7 @@ impl Renewal {
                 (self.credentials, self.until) = (tls::credentials(&identity), until(&identity));
                 self.identity = Arc::new(identity);
                 if !renewed {
-                    return true;
+                    return;
                 }
                 // Wait at least `RETRY_MAX` before the next renewal. If this machine's clock is far
                 // ahead, every certificate looks expired, and the node would otherwise renew in a
@@ -177,13 +167,11 @@ impl Renewal {
                 if self.role.is_some_and(|role| role != self.identity.role) {
                     self.due = Some(now + RETRY_MIN);
                 }
-                true
             }
             Err(error) => {
                 tracing::warn!(error = %skep_proto::chain::chain(&error), "failed to renew the certificate; will try again");
                 self.due = Some(now + retry_after(self.failures, self.is_expired(now)));
                 self.failures += 1;
-                false
             }
         }
     }

@@ -7,8 +7,6 @@ use std::time::Duration;
 pub enum AgentSessionInput {
     /// A timer has expired.
     Tick,
-    /// The stream is open, and the hello message was sent.
-    Connected,
     /// The connection failed or was closed.
     Lost,
     /// The manager accepts this node.

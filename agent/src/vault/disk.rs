@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use ring::rand::{SecureRandom, SystemRandom};
-use skep_common::disk::file_error;
+use skep_common::disk::{file_error, if_exists};
 use skep_proto::disk::replace;
 use skep_proto::model::{Autolock, KeyId, UnlockKey};
 use skep_proto::seal::{self, KEY_LEN, NONCE_LEN, NodeKey};
@@ -167,10 +167,8 @@ impl Vault {
     pub fn remove(&self) -> Result<(), VaultError> {
         let mut inner = self.inner.lock();
         let path = self.path();
-        match fs::remove_file(&path) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => return Err(file_error("write", &path)(source)),
-            _ => *inner = VaultInner::default(),
-        }
+        if_exists(fs::remove_file(&path)).map_err(file_error::<VaultError>("write", &path))?;
+        *inner = VaultInner::default();
         Ok(())
     }
 

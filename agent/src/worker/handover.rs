@@ -48,12 +48,12 @@ impl Worker {
 
     /// Returns the service and the number of a replica.
     fn slot_of(&self, id: TaskId) -> Option<(ServiceId, u32)> {
-        let Some(WorkerEffect::Prepare(order)) = self.prepare(id) else { return None };
+        let order = self.order(id)?;
         (order.slot > 0).then_some((order.template.service, order.slot))
     }
 
     fn written_sources(&self, id: TaskId) -> Vec<String> {
-        let Some(WorkerEffect::Prepare(order)) = self.prepare(id) else { return Vec::new() };
+        let Some(order) = self.order(id) else { return Vec::new() };
         let written = order.template.spec.data_mounts().filter(|mount| mount.is_written);
         written.filter_map(|mount| expand(&mount.source, &order, "").ok()).collect()
     }

@@ -316,7 +316,7 @@ fn reassigned_task_can_be_removed_before_it_starts() {
 #[test]
 fn node_removes_all_tasks_when_leaving_the_swarm() {
     let mut worker = running(&[task(1, 1), task(2, 1)]);
-    let effects = worker.leave(NOW);
+    let effects = worker.forget_all(NOW, true);
     assert_eq!(effects.len(), 2);
     assert!(effects.iter().all(|e| matches!(e, WorkerEffect::Stop(_, Duration::ZERO))));
     settle(&mut worker, effects);
@@ -326,7 +326,7 @@ fn node_removes_all_tasks_when_leaving_the_swarm() {
 #[test]
 fn crash_while_leaving_the_swarm_does_not_restart_tasks() {
     let mut worker = running(&[task(1, 1)]);
-    let effects = worker.leave(NOW);
+    let effects = worker.forget_all(NOW, true);
     settle(&mut worker, effects);
     let mut restarted = Worker::new(NODE);
     let mut effects = restarted.restore(NOW, worker.list(), Vec::new());

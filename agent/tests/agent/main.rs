@@ -61,7 +61,7 @@ fn config(dir: &Path, managers: &[&str]) -> AgentConfig {
 }
 
 async fn start(dir: &Path, manager: &Manager, executor: &Arc<SimExecutor>) -> Agent {
-    Agent::start_with(config(dir, &[&manager.address]), Arc::clone(executor) as _, Arc::new(Plain)).await.unwrap()
+    Agent::start_with(config(dir, &[&manager.address]), Arc::clone(executor) as _, Arc::new(Plain), None).await.unwrap()
 }
 
 async fn wait_for(what: &str, condition: impl Fn() -> bool) {
@@ -202,7 +202,7 @@ async fn agent_remembers_the_leader_after_a_redirect() {
     wait_for("the leader is shown", || view.borrow().manager.as_ref() == Some(&leader.address)).await;
     agent.shutdown(false).await.unwrap();
     let nobody = config(dir.path(), &[]);
-    let agent = Agent::start_with(nobody, Arc::<SimExecutor>::default() as _, Arc::new(Plain)).await.unwrap();
+    let agent = Agent::start_with(nobody, Arc::<SimExecutor>::default() as _, Arc::new(Plain), None).await.unwrap();
     leader.session().await;
     drop(agent);
 }
@@ -223,7 +223,7 @@ async fn agent_connects_to_a_newly_added_manager() {
     session.until(ids(1..3), TaskState::Running).await;
     agent.shutdown(false).await.unwrap();
     let nobody = config(dir.path(), &[]);
-    let agent = Agent::start_with(nobody, Arc::clone(&executor) as _, Arc::new(Plain)).await.unwrap();
+    let agent = Agent::start_with(nobody, Arc::clone(&executor) as _, Arc::new(Plain), None).await.unwrap();
     other.session().await;
     assert_eq!(executor.counts().started, 2, "tasks are not affected");
     drop(agent);
@@ -366,6 +366,6 @@ async fn agent_does_not_start_with_a_damaged_task_list() {
     std::fs::create_dir_all(dir.path().join("agent")).unwrap();
     std::fs::write(dir.path().join("agent/tasks"), b"garbage").unwrap();
     let executor: Arc<SimExecutor> = Arc::default();
-    let result = Agent::start_with(config(dir.path(), &[&manager.address]), executor as _, Arc::new(Plain)).await;
+    let result = Agent::start_with(config(dir.path(), &[&manager.address]), executor as _, Arc::new(Plain), None).await;
     assert!(result.unwrap_err().to_string().contains("move the file away"));
 }

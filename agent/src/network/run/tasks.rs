@@ -43,21 +43,7 @@ pub enum ConnectTaskError {
     /// The managers have not sent the network's configuration yet.
     #[error("find the task's address on network {0}: the managers have not sent it to this node")]
     NoAddress(ObjectId),
-    /// The packets of a network are too large for the interface between the nodes.
-    #[error(
-        "use network {network}: its MTU is {chosen}, but the interface to the other nodes has an MTU of {available}; \
-         create the network with a smaller MTU"
-    )]
-    Mtu {
-        /// Name of the network.
-        network: String,
-        /// The MTU that the user has chosen, in bytes.
-        chosen: u32,
-        /// The MTU of the interface, in bytes.
-        available: u32,
-    },
-    /// A network or an ingress port does not work on this node. The string is the error message of
-    /// the runtime.
+    /// A network or an ingress port does not work on this node. The string is the error message.
     #[error("{0}")]
     Node(String),
 }
@@ -304,7 +290,11 @@ impl SharedNetworks {
         if let Some((chosen, available)) = spec.network.mtu.map(|chosen| (chosen, self.runtime.mesh().underlay_mtu()))
             && chosen > available
         {
-            return Err(ConnectTaskError::Mtu { network: spec.network.name, chosen, available });
+            return Err(ConnectTaskError::Node(format!(
+                "use network {}: its MTU is {chosen}, but the interface to the other nodes has an MTU of {available}; \
+                 create the network with a smaller MTU",
+                spec.network.name
+            )));
         }
         Ok(EndpointSpec { network: self.with_mtu(spec.network, is_encrypted), ..spec })
     }
