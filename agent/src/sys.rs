@@ -162,6 +162,16 @@ pub struct ExecError {
 }
 
 impl ExecError {
+    /// Returns an error whose cause is in the task.
+    pub(crate) fn of_task(action: &'static str, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self { action, kind: FaultKind::Task, source: source.into() }
+    }
+
+    /// Returns an error whose cause is in this node.
+    pub(crate) fn of_node(action: &'static str, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self { action, kind: FaultKind::Node, source: source.into() }
+    }
+
     /// Converts the error into a failure for the task's state machine. The message contains only
     /// the cause, because the state of the task already shows which action failed.
     #[must_use]

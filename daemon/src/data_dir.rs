@@ -15,10 +15,7 @@ pub use skep_proto::disk::{create_private_dir, replace};
 
 /// An exclusive lock on a directory, which keeps other daemons from using it. The lock is released
 /// on drop, or when the process ends.
-#[derive(Debug)]
-pub struct Lock {
-    _file: Flock<File>,
-}
+pub type Lock = Flock<File>;
 
 /// Content of `swarm.json`: the settings from `swarm init` or `swarm join`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,7 +109,7 @@ fn lock_dir(dir: &Path, what: &str) -> anyhow::Result<Lock> {
             let pid = std::process::id();
             let written = file.set_len(0).and_then(|()| write!(file, "{pid}"));
             written.with_context(|| format!("write {}", path.display()))?;
-            Ok(Lock { _file: file })
+            Ok(file)
         }
         Err((_, nix::errno::Errno::EWOULDBLOCK)) => bail!(
             "start on {}: another skep daemon uses this {what}; stop it first, or give this one its own --data-dir and --run-dir",
@@ -144,11 +141,7 @@ fn swarm_path(data_dir: &Path) -> PathBuf {
 /// If the file exists but cannot be read or parsed.
 pub fn read_swarm(data_dir: &Path) -> anyhow::Result<Option<SwarmFile>> {
     let path = swarm_path(data_dir);
-    let text = match fs::read(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error).with_context(|| format!("read {}", path.display())),
-    };
+    let Some(text) = read_file(&path)? else { return Ok(None) };
     let file: SwarmFile = serde_json::from_slice(&text).with_context(|| {
         format!("parse {}; restore it from a backup, or run `skep swarm leave --force`", path.display())
     })?;
@@ -173,8 +166,17 @@ pub fn write_swarm(data_dir: &Path, swarm: &SwarmFile) -> anyhow::Result<()> {
 /// # Errors
 /// If the file cannot be removed.
 pub(crate) fn remove_swarm(data_dir: &Path) -> anyhow::Result<()> {
-    let path = swarm_path(data_dir);
-    if_exists(fs::remove_file(&path)).map(drop).with_context(|| format!("remove {}", path.display()))
+    remove_file(&swarm_path(data_dir))
+}
+
+/// Reads a file. Returns `None` if it does not exist.
+pub(crate) fn read_file(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
+    if_exists(fs::read(path)).with_context(|| format!("read {}", path.display()))
+}
+
+/// Removes a file, if it exists.
+pub(crate) fn remove_file(path: &Path) -> anyhow::Result<()> {
+    if_exists(fs::remove_file(path)).map(drop).with_context(|| format!("remove {}", path.display()))
 }
 
 /// Returns the id of the daemon. The id is created at the first start and never changes.

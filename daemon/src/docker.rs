@@ -25,8 +25,9 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::membership::Membership;
-use super::socket::{delay_after_error, listen, remove_socket};
+use super::socket::{delay_after_error, listen};
 use crate::audit::AuditQueue;
+use crate::data_dir::remove_file;
 use crate::docker_link;
 use crate::gate::Gate;
 use crate::origin::Origin;
@@ -69,13 +70,6 @@ pub(crate) struct DockerListeners {
     tcp: Option<(TcpListener, TlsAcceptor)>,
 }
 
-/// The running Docker API.
-#[derive(Debug)]
-pub(crate) struct DockerServer {
-    api: DockerApi,
-    _tasks: Vec<AbortOnDropHandle<()>>,
-}
-
 impl DockerOptions {
     /// Returns the path of the unix socket, or `None` if the socket is disabled.
     pub(crate) fn socket(&self, run_dir: &Path) -> Option<PathBuf> {
@@ -98,7 +92,7 @@ impl DockerOptions {
     ) -> anyhow::Result<DockerListeners> {
         let (path, usual) = (self.socket(run_dir), run_dir.join(SOCKET));
         if usual.is_symlink() {
-            remove_socket(&usual)?;
+            remove_file(&usual)?;
         }
         let unix = path.as_ref().map(|path| listen_on_socket(path, run_dir, keeper)).transpose()?;
         match &path {
@@ -122,7 +116,7 @@ impl DockerOptions {
     /// Removes the unix socket, and the links to it.
     pub(crate) fn remove_files(&self, run_dir: &Path) -> anyhow::Result<()> {
         docker_link::withdraw(run_dir);
-        self.socket(run_dir).into_iter().chain([run_dir.join(SOCKET)]).try_for_each(|path| remove_socket(&path))
+        self.socket(run_dir).into_iter().chain([run_dir.join(SOCKET)]).try_for_each(|path| remove_file(&path))
     }
 
     fn acceptor(&self) -> anyhow::Result<TlsAcceptor> {
@@ -203,13 +197,13 @@ fn link_to(socket: &Path, link: &Path) -> anyhow::Result<()> {
     if fs::canonicalize(link).is_ok_and(|found| found == socket) {
         return Ok(());
     }
-    remove_socket(link)?;
+    remove_file(link)?;
     symlink(&socket, link).with_context(|| format!("create the link {}", link.display()))
 }
 
 impl DockerListeners {
-    /// Serves clients until the server is closed.
-    pub(crate) fn serve(self, api: &DockerApi) -> DockerServer {
+    /// Serves clients until the returned tasks are dropped.
+    pub(crate) fn serve(self, api: &DockerApi) -> Vec<AbortOnDropHandle<()>> {
         let mut tasks = Vec::new();
         if let Some(listener) = self.unix {
             tasks.push(AbortOnDropHandle::new(tokio::spawn(serve_unix(listener, api.clone()))));
@@ -217,14 +211,7 @@ impl DockerListeners {
         if let Some((listener, acceptor)) = self.tcp {
             tasks.push(AbortOnDropHandle::new(tokio::spawn(serve_tcp(listener, acceptor, api.clone()))));
         }
-        DockerServer { api: api.clone(), _tasks: tasks }
-    }
-}
-
-impl DockerServer {
-    /// Ends all streams and waits for the calls in progress.
-    pub(crate) async fn close(self) {
-        self.api.close().await;
+        tasks
     }
 }
 
@@ -258,16 +245,9 @@ async fn serve_tcp(listener: TcpListener, acceptor: TlsAcceptor, api: DockerApi)
 /// Tells the Docker API about the swarm of this node.
 #[derive(Debug)]
 pub(crate) struct SwarmInfo {
-    membership: Arc<Membership>,
-    gate: Gate,
-    audit: AuditQueue,
-}
-
-impl SwarmInfo {
-    /// Creates an instance that reads the swarm state from `membership`.
-    pub(crate) fn new(membership: Arc<Membership>, gate: Gate, audit: AuditQueue) -> Self {
-        Self { membership, gate, audit }
-    }
+    pub membership: Arc<Membership>,
+    pub gate: Gate,
+    pub audit: AuditQueue,
 }
 
 impl NodeInfo for SwarmInfo {

@@ -4,8 +4,9 @@
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use skep_image::registry::PooledWebClient;
 use skep_manager::store::Store;
 use skep_manager::{ApiTokens, LocalApi, Manager};
@@ -61,7 +62,7 @@ impl Gate {
     #[must_use]
     pub(crate) fn closed(reason: &str) -> Self {
         Self {
-            state: Arc::new(RwLock::new(GateState::Closed(closed(reason)))),
+            state: Arc::new(RwLock::new(GateState::Closed(Status::failed_precondition(reason)))),
             is_open: watch::Sender::default(),
             contact: watch::Sender::default(),
         }
@@ -77,12 +78,12 @@ impl Gate {
 
     /// Refuses all further calls. Calls in progress continue.
     pub(crate) fn close(&self, reason: &str) {
-        self.set(GateState::Closed(closed(reason)));
+        self.set(GateState::Closed(Status::failed_precondition(reason)));
     }
 
     /// Refuses all further calls, because this node is not a manager. Calls in progress continue.
     pub(crate) fn close_without_manager(&self, reason: &str) {
-        self.set(GateState::Closed(not_a_manager(reason)));
+        self.set(GateState::Closed(Reason::NotAManager.add_to(Status::failed_precondition(reason))));
     }
 
     /// Returns a receiver that says whether the gate is open.
@@ -98,14 +99,14 @@ impl Gate {
     fn set(&self, state: GateState) {
         let is_open = matches!(state, GateState::Open { .. });
         self.is_open.send_replace(is_open);
-        *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
+        *self.state.write() = state;
         if !is_open {
             self.contact.send_replace(LeaderContact::Lost);
         }
     }
 
     fn manager(&self) -> Result<LocalApi, Status> {
-        match &*self.state.read().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.state.read() {
             GateState::Open { api, .. } => Ok(api.clone()),
             GateState::Closed(refusal) => Err(refusal.clone()),
         }
@@ -113,7 +114,7 @@ impl Gate {
 
     /// Returns the cluster object, while this node is a manager.
     pub(crate) fn cluster(&self) -> Option<Arc<Cluster>> {
-        let store = match &*self.state.read().unwrap_or_else(PoisonError::into_inner) {
+        let store = match &*self.state.read() {
             GateState::Open { store, .. } => store.clone(),
             GateState::Closed(_) => return None,
         };
@@ -168,14 +169,9 @@ pub(crate) fn refuse(status: Status) -> ResponseFuture {
     Box::pin(std::future::ready(Ok(status.into_http())))
 }
 
-/// Returns the gRPC status for a cluster call while the cluster API is unavailable.
-fn closed(reason: &str) -> Status {
-    Status::failed_precondition(reason)
-}
-
-/// Returns the status for a call about the cluster on a node that is not a manager.
-fn not_a_manager(reason: &str) -> Status {
-    Reason::NotAManager.add_to(Status::failed_precondition(reason))
+/// Returns the response of the call that `start` begins, or the status with which `start` fails.
+pub(crate) fn answer(start: impl Future<Output = Result<ResponseFuture, Status>> + Send + 'static) -> ResponseFuture {
+    Box::pin(async move { start.await.unwrap_or_else(refuse).await })
 }
 
 #[cfg(test)]

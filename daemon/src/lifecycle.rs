@@ -29,7 +29,7 @@ use super::docker::SwarmInfo;
 use super::gate::Gate;
 use super::membership::{Membership, MembershipConfig, STOP_TIME_MAX};
 use super::options::DaemonOptions;
-use super::socket::{listen, remove_socket};
+use super::socket::listen;
 use super::socket_group::{SocketGroups, admit_to_dir, admit_to_socket};
 use super::swarm_events::SwarmEvents;
 use super::task_sockets::TaskSockets;
@@ -127,14 +127,11 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     admit_to_socket(&options.run_dir.join("skep.sock"), groups.main)?;
     let stop = CancellationToken::new();
     let membership = Membership::resume(config, gate.clone(), SwarmEvents::new(engine.events.clone())).await;
-    let metrics = match options.metrics_addr {
-        Some(address) => {
-            Some(metrics::serve(address, membership.clone(), options.api.api_cert.clone(), stop.clone()).await?)
-        }
-        None => None,
-    };
+    if let Some(address) = options.metrics_addr {
+        metrics::serve(address, membership.clone(), options.api.api_cert.clone(), stop.clone()).await?;
+    }
     let audit = AuditQueue::default();
-    let node = Arc::new(SwarmInfo::new(Arc::clone(&membership), gate.clone(), audit.clone()));
+    let node = Arc::new(SwarmInfo { membership: Arc::clone(&membership), gate: gate.clone(), audit: audit.clone() });
     let reporter = audit.start(networks.clone(), node.clone());
     let api = engine.api(options, &runtime, node.clone())?;
     let docker = docker.serve(&api);
@@ -150,7 +147,7 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
         let routes = Routes { grpc: router.clone(), docker: api.clone(), dashboard, port: port.number() };
         port.serve(routes, node)
     });
-    let mut serving = tokio::spawn(essential("the local socket", serve(socket, router, api, stop.clone())));
+    let mut serving = tokio::spawn(essential("the local socket", serve(socket, router, api.clone(), stop.clone())));
     tracing::info!(data_dir = %options.data_dir.display(), "the node is up");
     systemd::notify_ready();
     tokio::select! {
@@ -160,14 +157,12 @@ async fn run(options: &DaemonOptions) -> anyhow::Result<()> {
     }
     tracing::info!("the node is stopping; its containers continue to run");
     drop(followers);
-    docker.close().await;
+    api.close().await;
+    drop(docker);
     engine.close().await;
     reporter.finish().await;
     stop_all(&membership, &stop).await;
     serving.abort();
-    if let Some(metrics) = metrics {
-        metrics.abort();
-    }
     close_sockets(options, &keeper)
 }
 
@@ -183,12 +178,16 @@ fn membership_config(
     let history = crate::history::HistoryFeed::open(&options.history, &options.data_dir, networks.clone());
     let (publish_api, docker) = watch::channel(None);
     engine.containers.set_cluster_networks(Arc::new(networks.clone()));
+    let managers = options.manager.iter().map(|text| address::remote(text)).collect::<anyhow::Result<_>>()?;
+    let task_sockets = Arc::new(TaskSockets::take_over(keeper, publish_api.subscribe()));
     let config = MembershipConfig {
         tasks: TaskSettings {
             dir: options.run_dir.join(TASKS_DIR),
             gateway: runtime.network().bridge_address().addr(),
             networks,
             units,
+            api_sockets: task_sockets.clone(),
+            history: Arc::clone(&history.store),
         },
         data_dir: options.data_dir.clone(),
         run_dir: options.run_dir.clone(),
@@ -199,11 +198,11 @@ fn membership_config(
         containers: engine.containers.clone(),
         registries: engine.images.registries().clone(),
         advertise: options.advertise_addr.clone(),
-        managers: options.manager.iter().map(|text| address::remote(text)).collect::<anyhow::Result<_>>()?,
+        managers,
         keeper: keeper.clone(),
         history,
         docker,
-        task_sockets: TaskSockets::take_over(keeper, publish_api.subscribe()).into(),
+        task_sockets,
     };
     Ok((config, publish_api))
 }
@@ -221,7 +220,7 @@ fn open_run_dir(run_dir: &Path, groups: SocketGroups) -> anyhow::Result<data_dir
 /// Removes the socket files. The Docker socket stays while containers run, because they may have
 /// mounted it.
 fn close_sockets(options: &DaemonOptions, keeper: &Keeper) -> anyhow::Result<()> {
-    remove_socket(&options.run_dir.join("skep.sock"))?;
+    data_dir::remove_file(&options.run_dir.join("skep.sock"))?;
     if keeper.stay_if_needed() { Ok(()) } else { options.docker.remove_files(&options.run_dir) }
 }
 

@@ -4,7 +4,6 @@
 //! the options, the one in `DATA/bridges.json`, and a subnet that the machine does not use. A data
 //! directory of a release has no such file, and keeps [`USUAL`].
 
-use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
@@ -176,11 +175,8 @@ fn overlap(one: Ipv4Net, other: Ipv4Net) -> bool {
 /// Returns the addresses that the last daemon on this data directory has used.
 fn read_stored(data_dir: &Path) -> anyhow::Result<Option<Both<Ipv4Net>>> {
     let path = data_dir.join(FILE);
-    let text = match std::fs::read(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            return Ok(data_dir.join("images").exists().then_some(USUAL));
-        }
-        text => text.with_context(|| format!("read {}", path.display()))?,
+    let Some(text) = data_dir::read_file(&path)? else {
+        return Ok(data_dir.join("images").exists().then_some(USUAL));
     };
     let parse = |file: BridgesFile| {
         Some([parse_bridge_address(&file.bip).ok()?, parse_bridge_address(&file.gateway_bip).ok()?])

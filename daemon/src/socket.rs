@@ -1,5 +1,6 @@
 //! Opens and removes the unix sockets of the daemon.
 
+use std::convert::Infallible;
 use std::fs;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
@@ -8,9 +9,11 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use nix::sys::socket::{MsgFlags, recv};
-use skep_common::disk::if_exists;
 use tokio::io::Interest;
 use tokio::net::{UnixListener, UnixStream};
+use tokio::task::JoinSet;
+
+use crate::data_dir::remove_file;
 
 /// Pause after the daemon failed to accept a connection.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -28,15 +31,29 @@ pub(crate) fn listen(path: &Path) -> anyhow::Result<UnixListener> {
             path.display()
         );
     }
-    remove_socket(path)?;
+    remove_file(path)?;
     let listener = UnixListener::bind(path).with_context(|| format!("listen on {}", path.display()))?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o600))
         .with_context(|| format!("restrict access to {}", path.display()))?;
     Ok(listener)
 }
 
-pub(crate) fn remove_socket(path: &Path) -> anyhow::Result<()> {
-    if_exists(fs::remove_file(path)).map(drop).with_context(|| format!("remove {}", path.display()))
+/// Serves each client in a task, with at most `max` connections at once. Dropping the future ends them.
+pub(crate) async fn serve_clients<F>(listener: UnixListener, max: usize, serve: impl Fn(UnixStream) -> F) -> Infallible
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            Some(_) = connections.join_next() => {}
+            accepted = listener.accept(), if connections.len() < max => {
+                if let Ok((stream, _)) = delay_after_error(accepted).await {
+                    connections.spawn(serve(stream));
+                }
+            }
+        }
+    }
 }
 
 /// Waits for the first bytes of a client, and returns whether they begin an HTTP/2 connection. The

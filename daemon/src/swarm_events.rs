@@ -13,18 +13,17 @@ use skep_api::json::node::{availability_word, role_word, state_word};
 use skep_api::json::service::update_word;
 use skep_engine::event::{EventKind, Events};
 use skep_manager::store::{ChangedObjects, State, Store, Subscription, Topics};
-use skep_proto::convert::object_kind;
 use skep_proto::model::id::to_text;
 use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
-use skep_proto::model::{Mode, Node, NodeId, Object, ObjectId, Service, ServiceId};
+use skep_proto::model::{Mode, Node, NodeId, Object, ObjectId, ObjectKind, Service, ServiceId};
 use skep_proto::pb;
 use tokio_util::task::AbortOnDropHandle;
 
 /// The kinds of named objects that have events.
-const OBJECT_KINDS: [(pb::ObjectKind, EventKind); 3] = [
-    (pb::ObjectKind::Config, EventKind::Config),
-    (pb::ObjectKind::Secret, EventKind::Secret),
-    (pb::ObjectKind::Network, EventKind::SwarmNetwork),
+const OBJECT_KINDS: [(ObjectKind, EventKind); 3] = [
+    (ObjectKind::Config, EventKind::Config),
+    (ObjectKind::Secret, EventKind::Secret),
+    (ObjectKind::Network, EventKind::SwarmNetwork),
 ];
 
 /// The kind and the id of an object.
@@ -127,7 +126,7 @@ fn changed_keys(changed: &ChangedObjects) -> BTreeSet<ObjectKey> {
     let services = changed.services.iter().map(|id| (EventKind::Service, id.bits()));
     let nodes = changed.nodes.iter().map(|id| (EventKind::Node, id.bits()));
     let objects = changed.objects.iter().filter_map(|(kind, id)| {
-        let (_, event_kind) = OBJECT_KINDS.iter().find(|(wire, _)| object_kind((*wire).into()) == Ok(*kind))?;
+        let (_, event_kind) = OBJECT_KINDS.iter().find(|(known, _)| known == kind)?;
         Some((*event_kind, id.bits()))
     });
     services.chain(nodes).chain(objects).collect()
@@ -136,9 +135,8 @@ fn changed_keys(changed: &ChangedObjects) -> BTreeSet<ObjectKey> {
 fn all_keys(state: &State) -> Vec<ObjectKey> {
     let mut keys: Vec<_> = state.services().map(|service| (EventKind::Service, service.id.bits())).collect();
     keys.extend(state.nodes().map(|node| (EventKind::Node, node.id.bits())));
-    for (wire, event_kind) in OBJECT_KINDS {
-        let objects = object_kind(wire.into()).into_iter().flat_map(|kind| state.objects(kind));
-        keys.extend(objects.map(|object| (event_kind, object.id.bits())));
+    for (kind, event_kind) in OBJECT_KINDS {
+        keys.extend(state.objects(kind).map(|object| (event_kind, object.id.bits())));
     }
     keys
 }
@@ -152,8 +150,8 @@ fn find(state: &State, (kind, id): ObjectKey) -> Option<SeenObject> {
         }
         EventKind::Node => node_summary(state.node(NodeId::new(id))?),
         _ => {
-            let (wire, _) = OBJECT_KINDS.into_iter().find(|(_, event_kind)| *event_kind == kind)?;
-            object_summary(state.object(object_kind(wire.into()).ok()?, ObjectId::new(id))?)
+            let (object_kind, _) = OBJECT_KINDS.into_iter().find(|(_, event_kind)| *event_kind == kind)?;
+            object_summary(state.object(object_kind, ObjectId::new(id))?)
         }
     };
     Some(SeenObject::Other(Box::new(summary)))

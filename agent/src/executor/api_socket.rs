@@ -2,7 +2,6 @@
 //! daemon serves the sockets.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::{fmt, io};
 
 use skep_common::path::clean_path;
@@ -28,28 +27,18 @@ pub trait ApiSocketServer: Send + Sync + fmt::Debug {
     fn close(&self, task: TaskId);
 }
 
-/// The executor's side of the API sockets.
-#[derive(Debug, Default)]
-pub(super) struct ApiSocketMounts(pub(super) Option<Arc<dyn ApiSocketServer>>);
-
-impl ApiSocketMounts {
-    /// Opens a socket and adds its mount, if the container has the label.
-    pub(super) fn add(&self, task: TaskId, dir: &TaskDir, spec: &mut ContainerSpec) -> io::Result<()> {
-        let Some(target) = spec.labels.get(API_SOCKET_LABEL).cloned() else { return Ok(()) };
-        dir.create()?;
-        self.0.as_ref().ok_or(io::ErrorKind::Unsupported)?.open(task, &dir.api_socket())?;
-        spec.relabel.extend([(clean_path(&target), Relabel::Private)]);
-        let source = MountSource::Path { path: dir.api_socket(), subpath: String::new(), recursive: false };
-        spec.mounts.push(Mount { target, source, access: MountAccess::ReadOnly, propagation: Propagation::default() });
-        Ok(())
-    }
-
-    /// Returns whether a task has mounted a socket that is closed. Such a socket cannot be reopened.
-    pub(super) fn is_lost(&self, task: TaskId, dir: &TaskDir) -> bool {
-        dir.api_socket().exists() && !self.0.as_ref().is_some_and(|server| server.is_open(task))
-    }
-
-    pub(super) fn close(&self, task: TaskId) {
-        self.0.iter().for_each(|server| server.close(task));
-    }
+/// Opens a socket and adds its mount, if the container has the label.
+pub(super) fn add(
+    server: &dyn ApiSocketServer,
+    task: TaskId,
+    dir: &TaskDir,
+    spec: &mut ContainerSpec,
+) -> io::Result<()> {
+    let Some(target) = spec.labels.get(API_SOCKET_LABEL).cloned() else { return Ok(()) };
+    dir.create()?;
+    server.open(task, &dir.api_socket())?;
+    spec.relabel.extend([(clean_path(&target), Relabel::Private)]);
+    let source = MountSource::Path { path: dir.api_socket(), subpath: String::new(), recursive: false };
+    spec.mounts.push(Mount { target, source, access: MountAccess::ReadOnly, propagation: Propagation::default() });
+    Ok(())
 }

@@ -42,15 +42,9 @@ pub fn describe_machine() -> io::Result<NodeDescription> {
         meminfo: fs::read_to_string("/proc/meminfo")?,
         memory_limit: limit.unwrap_or_default(),
         cpus,
-        hostname: machine_hostname(),
+        hostname: nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned(),
         architecture: std::env::consts::ARCH.to_owned(),
     }))
-}
-
-/// Returns the hostname of the machine.
-#[must_use]
-pub(crate) fn machine_hostname() -> String {
-    nix::unistd::gethostname().map(|name| name.to_string_lossy().trim().to_owned()).unwrap_or_default()
 }
 
 /// Returns the description of the machine. If the daemon's cgroup has a memory limit, the reported

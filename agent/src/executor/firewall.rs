@@ -78,8 +78,7 @@ impl FirewallRules {
     fn ufw_admits_nodes(&self, port: u16, protocol: &str) -> bool {
         let targets =
             self.ufw.lines().filter_map(|line| line.split_once("ALLOW IN").or_else(|| line.split_once("LIMIT IN")));
-        let opens =
-            |to: &str| to.starts_with("Anywhere") || to.split(' ').any(|word| has_port_of(word, port, protocol));
+        let opens = |to: &str| to.starts_with("Anywhere") || to.split(' ').any(|word| has_port(word, port, protocol));
         let mut outer = targets.map(|(to, _)| to).filter(|to| !to.contains(" on skep"));
         !self.ufw.contains("Status: active") || self.ufw.contains("allow (incoming)") || outer.any(opens)
     }
@@ -91,7 +90,7 @@ impl FirewallRules {
             let is_outer = |name: &str| !["skep", "docker", "virbr"].iter().any(|start| name.starts_with(start));
             zone.contains("(default") || members.flat_map(|(_, names)| names.split_whitespace()).any(is_outer)
         };
-        let opens = |word: &str| has_port_of(word, port, protocol) || ["ACCEPT", "docker-swarm"].contains(&word);
+        let opens = |word: &str| has_port(word, port, protocol) || ["ACCEPT", "docker-swarm"].contains(&word);
         let text = self.firewalld.replace("\n\t\n", "\n\n");
         let zones: Vec<&str> = text.split("\n\n").filter(has_nodes).collect();
         zones.is_empty() || zones.iter().any(|zone| zone.split([' ', '\n', '"']).any(opens))
@@ -103,14 +102,15 @@ impl FirewallRules {
         let opens = |(to, from): (&str, &str)| {
             let is_on_its_way = if port == PEER_PORT { to.contains(PEER_INTERFACE) } else { !to.contains(" on skep") };
             let is_for_all = to.starts_with("Anywhere") && from.trim_start().starts_with("Anywhere");
-            (is_for_all && is_on_its_way) || to.split(' ').any(|word| has_port(word, port))
+            (is_for_all && is_on_its_way) || to.split(' ').any(|word| has_port(word, port, "tcp"))
         };
         !self.ufw.contains("Status: active") || self.ufw.contains("allow (incoming)") || rules.any(opens)
     }
 
     fn firewalld_admits(&self, port: u16) -> bool {
-        let opens =
-            |word: &str| has_port(word, port) || matches!((word, port), ("http", 80) | ("https", 443) | ("ACCEPT", _));
+        let opens = |word: &str| {
+            has_port(word, port, "tcp") || matches!((word, port), ("http", 80) | ("https", 443) | ("ACCEPT", _))
+        };
         let is_for_clients = |zone: &&str| {
             let head = zone.trim_start().lines().next().unwrap_or_default();
             let is_inner = ["trusted ", "docker ", "libvirt "].iter().any(|name| head.starts_with(name));
@@ -128,12 +128,8 @@ pub fn peer_rule() -> String {
     format!("ufw allow in on {PEER_INTERFACE} to any port {PEER_PORT} proto tcp")
 }
 
-/// Returns whether a word such as `80`, `80,443/tcp` or `1:1024/tcp` includes a TCP port.
-fn has_port(word: &str, port: u16) -> bool {
-    has_port_of(word, port, "tcp")
-}
-
-fn has_port_of(word: &str, port: u16, protocol: &str) -> bool {
+/// Returns whether a word such as `80`, `80,443/tcp` or `1:1024/tcp` includes a port.
+fn has_port(word: &str, port: u16, protocol: &str) -> bool {
     let (ports, named) = word.split_once('/').unwrap_or((word, protocol));
     named == protocol
         && ports.split(',').any(|part| {

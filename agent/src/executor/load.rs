@@ -52,7 +52,7 @@ pub(super) async fn report(
     runtime: &Arc<Runtime>,
     inventory: &Inventory,
     networks: &NodeNetworks,
-    (own_address, history): (Option<IpAddr>, Option<&skep_history::NodeHistory>),
+    (own_address, history): (Option<IpAddr>, &skep_history::NodeHistory),
     channel: Channel,
 ) -> Infallible {
     let mut client = TaskAccessClient::new(channel);
@@ -79,11 +79,11 @@ pub(super) async fn report(
             paths,
             has_working_tunnel,
             refused: refused_targets(runtime).await,
-            history_hours: history.and_then(super::history::short_hours).unwrap_or(0),
+            history_hours: super::history::short_hours(history).unwrap_or(0),
             closed_ports,
             lost_address: own_address.filter(|it| !has_address(*it)).map(|it| it.to_string()).unwrap_or_default(),
         };
-        history.into_iter().for_each(|history| super::history::note_load(history, runtime, &report));
+        super::history::note_load(history, runtime, &report);
         // Ignore errors, because the next report replaces this one.
         drop(timeout(PERIOD, client.report_load(report)).await);
         (since, before) = (now, after);

@@ -121,10 +121,6 @@ impl ManagerLink {
         self.session.borrow().1.clone()
     }
 
-    pub(super) fn has_session(&self) -> bool {
-        self.session.borrow().1.is_some()
-    }
-
     /// Waits until a manager answers, and returns the secrets and configs of a task.
     pub(super) async fn files(&self, task: TaskId, only_followed: bool) -> Result<Vec<ReceivedFile>, Status> {
         self.ask(|mut client| async move {

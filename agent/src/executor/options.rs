@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use skep_common::path::clean_path;
 use skep_common::project_volume::SENT_LABEL;
-use skep_engine::container::{ContainerConfig, ContainerError, HealthCheck, HealthTest, LogChoice, VolumeMount};
+use skep_engine::container::{ContainerConfig, HealthCheck, HealthTest, LogChoice, VolumeMount};
 use skep_proto::model::backup::TRIAL_LABEL;
 use skep_proto::model::confine::ConfineMark;
 use skep_proto::model::container::{CgroupSettings, Privileges, UNCONFINED};
@@ -24,17 +24,6 @@ use skep_runtime::{ContainerSpec, Resources};
 
 use super::template::expand;
 use crate::order::TaskOrder;
-
-/// The reason why this node cannot apply an option of a task.
-#[derive(Debug, thiserror::Error)]
-pub enum TaskOptionError {
-    /// A mount contains an unknown placeholder.
-    #[error(transparent)]
-    Template(#[from] TemplateError),
-    /// An option of the log driver is invalid.
-    #[error(transparent)]
-    Log(#[from] ContainerError),
-}
 
 /// Node-specific data that is needed to convert the options of a task.
 #[derive(Debug)]
@@ -58,7 +47,7 @@ pub(crate) fn add_options(
     config: &mut ContainerConfig,
     order: &TaskOrder,
     node: &NodeFacts<'_>,
-) -> Result<(), TaskOptionError> {
+) -> Result<(), TemplateError> {
     let (wanted, spec) = (&order.template.spec.container, &mut config.spec);
     spec.groups.clone_from(&wanted.groups);
     spec.domainname.clone_from(&wanted.domainname);
@@ -173,7 +162,7 @@ fn add_mount(
     mount: &model::Mount,
     order: &TaskOrder,
     node: &NodeFacts<'_>,
-) -> Result<(), TaskOptionError> {
+) -> Result<(), TemplateError> {
     let text = |text: &str| expand(text, order, node.hostname);
     let values = |map: &BTreeMap<String, String>| -> Result<_, TemplateError> {
         map.iter().map(|(key, value)| Ok((key.clone(), text(value)?))).collect()

@@ -34,7 +34,7 @@ use self::image_volumes::UnstartedTasks;
 use self::stop_signals::{SIGKILL, StopSignals};
 use super::cluster_images::ImageExchange;
 use super::container::{container_id, exited, pinned_or_own, recovered, spec, started, task_id};
-use super::describe::{describe_machine, machine_hostname};
+use super::describe::describe_machine;
 use super::image_copy::ImageReceiver;
 use super::inventory::{Inventory, WriterPhase};
 use super::kill_order;
@@ -59,7 +59,7 @@ pub struct RuntimeExecutor {
     registries: Registries,
     receiver: ImageReceiver,
     exchange: ImageExchange,
-    hostname: Option<String>,
+    hostname: String,
     supervisor: Supervisor,
     /// The advertised address, if it has belonged to this machine.
     own_address: Option<IpAddr>,
@@ -70,63 +70,40 @@ pub struct RuntimeExecutor {
     signals: StopSignals,
     /// The images for which the registry has accepted the login of a service.
     proven_images: parking_lot::Mutex<std::collections::BTreeSet<(skep_proto::model::ServiceId, String)>>,
-    history: Option<Arc<NodeHistory>>,
+    history: Arc<NodeHistory>,
     backup_jobs: watch::Sender<Vec<pb::BackupJob>>,
 }
 
 impl RuntimeExecutor {
-    /// Creates an executor. `hostname` replaces the machine's hostname in `{{.Node.Hostname}}`.
+    /// Creates an executor. `hostname` replaces the machine's hostname in `{{.Node.Hostname}}`. The node
+    /// reports when its machine does not have `own_address` any more.
     #[must_use]
     pub fn new(
         containers: Containers,
         registries: Registries,
-        hostname: Option<String>,
+        hostname: String,
+        own_address: Option<IpAddr>,
         settings: TaskSettings,
     ) -> Self {
         let runtime = Arc::clone(containers.runtime());
-        let networks = settings.networks.clone();
-        let supervisor = Supervisor::new(containers.clone(), settings);
-        let receiver = ImageReceiver::new(runtime.images().clone());
-        let exchange = ImageExchange::new(runtime.images().clone());
-        let inventory = Inventory::new(containers.clone());
-        let mover = VolumeMover::new(containers.clone());
         Self {
+            receiver: ImageReceiver::new(runtime.images().clone()),
+            exchange: ImageExchange::new(runtime.images().clone()),
+            networks: settings.networks.clone(),
+            history: Arc::clone(&settings.history),
+            supervisor: Supervisor::new(containers.clone(), settings),
+            inventory: Inventory::new(containers.clone()),
+            mover: VolumeMover::new(containers.clone()),
             containers,
             runtime,
             registries,
-            proven_images: Default::default(),
-            receiver,
-            exchange,
             hostname,
-            supervisor,
-            own_address: None,
-            networks,
-            inventory,
-            mover,
+            own_address,
+            proven_images: Default::default(),
             unstarted: UnstartedTasks::default(),
             signals: StopSignals::default(),
-            history: None,
             backup_jobs: watch::Sender::default(),
         }
-    }
-
-    /// Lets tasks have API sockets. Without a server, a task that asks for one is rejected.
-    #[must_use]
-    pub fn with_api_sockets(mut self, server: Arc<dyn super::ApiSocketServer>) -> Self {
-        self.supervisor.api_sockets.0 = Some(server);
-        self
-    }
-
-    /// Lets the node report when its machine does not have this address any more.
-    #[must_use]
-    pub fn with_own_address(self, own_address: Option<IpAddr>) -> Self {
-        Self { own_address, ..self }
-    }
-
-    /// Lets the node keep the lines and the use of its tasks.
-    #[must_use]
-    pub fn with_history(self, history: Arc<NodeHistory>) -> Self {
-        Self { history: Some(history), ..self }
     }
 
     /// Returns the number of the newest session, and its connection to the leader while it lasts. The
@@ -142,26 +119,21 @@ impl RuntimeExecutor {
         self.backup_jobs.subscribe()
     }
 
-    fn hostname(&self) -> String {
-        self.hostname.clone().unwrap_or_else(machine_hostname)
-    }
-
     async fn create(&self, order: &TaskOrder) -> Result<(), ExecError> {
-        let invalid = |source| ExecError { action: "expand the task's templates", kind: FaultKind::Task, source };
-        let hostname = self.hostname();
-        let mut spec = spec(order, &hostname).map_err(|error| invalid(Box::new(error)))?;
+        let action = "expand the task's templates";
+        let mut spec = spec(order, &self.hostname).map_err(|error| ExecError::of_task(action, error))?;
         self.pin_image(order, &mut spec);
-        sources::check_respond(order, &hostname).await?;
-        self.inventory.admit(order, &hostname).await?;
+        sources::check_respond(order, &self.hostname).await?;
+        self.inventory.admit(order, &self.hostname).await?;
         self.networks.connect(order, &mut spec).await.map_err(connect_failed)?;
         let name = spec.name.clone();
         let mut config = ContainerConfig { spec, ..ContainerConfig::default() };
-        self.supervisor.configure(&mut config, order, &hostname)?;
+        self.supervisor.configure(&mut config, order, &self.hostname)?;
         self.add_kept_volumes(order, &mut config).await?;
         config.spec.oom_score_adj = kill_order::score(&order.template, &self.declared_paths(&config.spec.image));
         self.share_namespaces(&order.template.spec, &mut config.spec.namespaces)?;
-        let mut steps =
-            pre_start::containers(order, &mut config, &hostname).map_err(|error| invalid(Box::new(error)))?;
+        let mut steps = pre_start::containers(order, &mut config, &self.hostname)
+            .map_err(|error| ExecError::of_task(action, error))?;
         for image in steps.iter_mut().map(|step| &mut step.config.spec.image) {
             *image = pinned_or_own(self.runtime.images(), image).to_owned();
         }
@@ -290,7 +262,7 @@ impl RuntimeExecutor {
 
     /// Returns the reason for a kill of a container that has not reached its own memory limit.
     fn node_without_memory(&self, id: &ContainerId) -> Option<String> {
-        (!self.runtime.has_reached_memory_limit(id)).then(|| format!("node {} ran out of memory", self.hostname()))
+        (!self.runtime.has_reached_memory_limit(id)).then(|| format!("node {} ran out of memory", self.hostname))
     }
 
     /// Stops a failed task whose program is still running. Returns only after the program has
@@ -318,11 +290,8 @@ impl Executor for RuntimeExecutor {
         let generic_resources = self.supervisor.settings.units.resources().to_vec();
         let (data_path_key, ipv6_addresses) = (self.networks.public_key().await, self.networks.ipv6_addresses().await);
         // A report counts as sent, so nothing may fail after it.
-        let mut machine = describe_machine().map_err(|error| ExecError {
-            action: "read the resources of the machine",
-            kind: FaultKind::Node,
-            source: Box::new(error),
-        })?;
+        let mut machine =
+            describe_machine().map_err(|error| ExecError::of_node("read the resources of the machine", error))?;
         let ability = self.runtime.id_mapping_obstacle().unwrap_or(confine::FULL);
         machine.engine_labels.insert(confine::CONFINE_LABEL.to_owned(), ability.to_owned());
         let data = self.inventory.report().await;
@@ -467,7 +436,7 @@ impl Executor for RuntimeExecutor {
         tokio::select! {
             never = self.networks.serve_attachments(channel.clone()) => match never {},
             never = Box::pin(self.networks.serve_routes(channel.clone())) => match never {},
-            never = super::load::report(&self.runtime, &self.inventory, &self.networks, (self.own_address, self.history.as_deref()), channel.clone()) => match never {},
+            never = super::load::report(&self.runtime, &self.inventory, &self.networks, (self.own_address, &self.history), channel.clone()) => match never {},
             never = Box::pin(super::needed_images::follow(self.runtime.images(), &self.receiver, &self.supervisor.manager, channel.clone())) => match never {},
             never = Box::pin(self.exchange.sweep_regularly(channel.clone())) => match never {},
             never = self.mover.serve(channel.clone()) => match never {},
@@ -541,8 +510,8 @@ fn connect_failed(error: ConnectTaskError) -> ExecError {
 fn container_failed(action: &'static str, error: ContainerError) -> ExecError {
     match error {
         ContainerError::Runtime(error) => failed(action, error),
-        ContainerError::Invalid { .. } => ExecError { action, kind: FaultKind::Task, source: Box::new(error) },
-        _ => ExecError { action, kind: FaultKind::Node, source: Box::new(error) },
+        ContainerError::Invalid { .. } => ExecError::of_task(action, error),
+        _ => ExecError::of_node(action, error),
     }
 }
 

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::error::Error;
 use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::network::NodeNetworks;
@@ -20,7 +20,7 @@ use skep_proto::pb;
 use skep_runtime::container::{ExecSpec, STOP_GRACE_MAX, signal};
 use tokio::time::{Instant, timeout};
 
-use super::api_socket::ApiSocketMounts;
+use super::api_socket::{self, ApiSocketServer};
 use super::container::{container_id, pinned_or_own};
 use super::manager::{ManagerLink, ReceivedFile};
 use super::options::{NodeFacts, add_options, isolation};
@@ -52,7 +52,11 @@ pub struct TaskSettings {
     /// The overlay networks and ingress ports of this node.
     pub networks: NodeNetworks,
     /// The generic resources of this node.
-    pub units: std::sync::Arc<super::units::NodeUnits>,
+    pub units: Arc<super::units::NodeUnits>,
+    /// Serves the API sockets of tasks.
+    pub api_sockets: Arc<dyn ApiSocketServer>,
+    /// Keeps the lines and the use of the tasks.
+    pub history: Arc<skep_history::NodeHistory>,
 }
 
 /// Removes the files of all tasks from [`TaskSettings::dir`], and unmounts their secrets. The agent
@@ -69,19 +73,13 @@ pub(super) struct Supervisor {
     containers: Containers,
     pub(super) settings: TaskSettings,
     pub(super) manager: ManagerLink,
-    pub(super) api_sockets: ApiSocketMounts,
     /// This lock is held while the [`TaskMetadata`] of any task is being changed.
     metadata_lock: Mutex<()>,
 }
 
-fn fault(action: &'static str, kind: FaultKind, source: impl Into<Box<dyn Error + Send + Sync>>) -> ExecError {
-    ExecError { action, kind, source: source.into() }
-}
-
 impl Supervisor {
     pub(super) fn new(containers: Containers, settings: TaskSettings) -> Self {
-        let (manager, api_sockets, metadata_lock) = Default::default();
-        Self { containers, settings, manager, api_sockets, metadata_lock }
+        Self { containers, settings, manager: ManagerLink::default(), metadata_lock: Mutex::default() }
     }
 
     pub(super) fn dir(&self, task: TaskId) -> TaskDir {
@@ -110,15 +108,16 @@ impl Supervisor {
             return Ok(());
         }
         let received = self.manager.files(order.task, false).await;
-        let received = received.map_err(|status| fault(action, FaultKind::Task, status.message()))?;
+        let received = received.map_err(|status| ExecError::of_task(action, status.message()))?;
         if !received.iter().map(|file| file.position as usize).eq(0..count) {
-            return Err(fault(action, FaultKind::Temporary, "the manager did not send all secrets and configs"));
+            let source = "the manager did not send all secrets and configs".into();
+            return Err(ExecError { action, kind: FaultKind::Temporary, source });
         }
         let files: Vec<_> = container.files().zip(&received).map(|((_, file), got)| (file, &got.data[..])).collect();
         let dir = self.dir(order.task);
         dir.write_files(&files).map_err(|error| {
             dir.detach_files();
-            fault(action, FaultKind::Node, format!("write the secrets and configs into a tmpfs: {error}"))
+            ExecError::of_node(action, format!("write the secrets and configs into a tmpfs: {error}"))
         })
     }
 
@@ -135,15 +134,14 @@ impl Supervisor {
         for mount in &container.mounts {
             match &mount.kind {
                 MountKind::Bind(options) => {
-                    let source =
-                        expand(&mount.source, order, hostname).map_err(|e| fault(action, FaultKind::Task, e))?;
+                    let source = expand(&mount.source, order, hostname).map_err(|e| ExecError::of_task(action, e))?;
                     find_source(&self.containers, &source, options.create_source)
-                        .map_err(|why| fault(action, FaultKind::Node, why))?;
+                        .map_err(|why| ExecError::of_node(action, why))?;
                 }
                 MountKind::Image => {
                     let store = self.containers.runtime().images();
                     let pinned = store.pin(pinned_or_own(store, &mount.source), &mount_user(order.task));
-                    let image = pinned.map_err(|error| fault(action, FaultKind::Node, error))?;
+                    let image = pinned.map_err(|error| ExecError::of_node(action, error))?;
                     image_layers.insert(mount.source.clone(), image.layers);
                     images.push(image.id);
                 }
@@ -157,13 +155,13 @@ impl Supervisor {
             follows_files: container.files().any(|(_, file)| matches!(file.on_change, OnChange::Signal(_))),
             ..TaskMetadata::default()
         };
-        self.edit_metadata(order.task, |old| *old = notes).map_err(|error| fault(action, FaultKind::Node, error))?;
+        self.edit_metadata(order.task, |old| *old = notes).map_err(|error| ExecError::of_node(action, error))?;
         let files = (0..container.files().count()).map(|position| self.dir(order.task).file(position)).collect();
         let node = NodeFacts { hostname, gateway: self.settings.gateway, image_layers, files };
-        let opened = self.api_sockets.add(order.task, &self.dir(order.task), &mut config.spec);
-        opened.map_err(|error| fault(action, FaultKind::Node, format!("open the API socket: {error}")))?;
+        let opened = api_socket::add(&*self.settings.api_sockets, order.task, &self.dir(order.task), &mut config.spec);
+        opened.map_err(|error| ExecError::of_node(action, format!("open the API socket: {error}")))?;
         config.spec.isolation = isolation(order, self.dir(order.task).path());
-        add_options(config, order, &node).map_err(|error| fault(action, FaultKind::Task, error))
+        add_options(config, order, &node).map_err(|error| ExecError::of_task(action, error))
     }
 
     /// Writes the newest secrets and configs before the first program of a task starts, because a
@@ -202,15 +200,15 @@ impl Supervisor {
     /// Frees the secrets and configs of a task whose program has ended or cannot start. If the
     /// executor has stopped the program because of a failure, returns the description of this failure.
     pub(super) fn ended(&self, task: TaskId) -> Option<String> {
-        self.api_sockets.close(task);
+        self.settings.api_sockets.close(task);
         self.dir(task).detach_files();
         Some(self.dir(task).notes().failure).filter(|failure| !failure.is_empty())
     }
 
     pub(super) fn remove(&self, task: TaskId) -> Result<(), ExecError> {
-        self.api_sockets.close(task);
+        self.settings.api_sockets.close(task);
         self.containers.runtime().images().unpin(&mount_user(task));
-        self.dir(task).remove().map_err(|error| fault("remove the files of the task", FaultKind::Node, error))
+        self.dir(task).remove().map_err(|error| ExecError::of_node("remove the files of the task", error))
     }
 
     /// Recovers after a daemon restart: pins the mounted images again so that they are not deleted,
@@ -225,7 +223,7 @@ impl Supervisor {
                 let images = self.containers.runtime().images();
                 let pinned =
                     self.dir(task).notes().images.iter().try_for_each(|id| images.pin(id, &mount_user(task)).map(drop));
-                pinned.map_err(|error| fault("keep a mounted image", FaultKind::Node, error))
+                pinned.map_err(|error| ExecError::of_node("keep a mounted image", error))
             } else {
                 self.remove(task)
             };
@@ -275,7 +273,8 @@ impl Supervisor {
     /// Watches a running task, and updates its secrets and configs when they change. Returns an
     /// error message when the task becomes unhealthy.
     pub(super) async fn until_unhealthy(&self, task: TaskId) -> String {
-        if self.api_sockets.is_lost(task, &self.dir(task)) {
+        // A mounted socket that is closed cannot be reopened.
+        if self.dir(task).api_socket().exists() && !self.settings.api_sockets.is_open(task) {
             return "the task has lost its API socket, because the daemon and its keeper ended together".to_owned();
         }
         let id = container_id(self.containers.runtime(), task);

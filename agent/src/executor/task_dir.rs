@@ -8,15 +8,16 @@
 //! Exception: if the task uses live file updates, the tmpfs stays mounted on the host.
 #![expect(clippy::disallowed_methods, reason = "driver: writes the files of a task and mounts their tmpfs")]
 
-use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use prost::Message;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use skep_common::disk::if_exists;
+use skep_proto::disk::create_private_dir;
 use skep_proto::model::{FileReference, TaskId};
 use skep_proto::pb;
 use skep_runtime::disk::replace_with_sync;
@@ -81,12 +82,12 @@ impl TaskDir {
         if notes == before {
             return Ok(());
         }
-        create_private(&self.0)?;
+        create_private_dir(&self.0)?;
         replace_with_sync(&self.0.join("notes"), &notes.encode_to_vec(), false)
     }
 
     pub(super) fn create(&self) -> io::Result<()> {
-        create_private(&self.0)
+        create_private_dir(&self.0)
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -111,7 +112,7 @@ impl TaskDir {
     pub(super) fn write_files(&self, files: &[(&FileReference, &[u8])]) -> io::Result<()> {
         self.detach_files();
         let dir = self.files();
-        create_private(&dir)?;
+        create_private_dir(&dir)?;
         // Create empty placeholder files, which the tmpfs will hide. `docker cp` needs them as
         // mount sources after the container has exited.
         (0..files.len()).try_for_each(|position| File::create(self.file(position)).map(drop))?;
@@ -168,10 +169,6 @@ pub(super) async fn overwrite(mut file: File, data: &[u8], wait_max: Duration) -
     file.write_all(data)?;
     file.set_len(data.len() as u64)?;
     Ok(is_protected)
-}
-
-fn create_private(dir: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
 #[cfg(test)]

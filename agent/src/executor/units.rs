@@ -14,7 +14,7 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use super::cdi::{CdiDevice, read_devices};
 use super::container::UNITS_LABEL;
-use crate::order::{FaultKind, TaskOrder};
+use crate::order::TaskOrder;
 use crate::sys::ExecError;
 
 /// The generic resources of this node.
@@ -120,11 +120,7 @@ impl NodeUnits {
             return Ok(None);
         }
         let choice = self.choosing.lock().await;
-        let failed = |error: UnitError| ExecError {
-            action: "choose the generic resources",
-            kind: FaultKind::Node,
-            source: Box::new(error),
-        };
+        let failed = |error: UnitError| ExecError::of_node("choose the generic resources", error);
         self.give(wanted, &used_units(runtime.list().into_iter()), Path::exists, spec).map_err(failed)?;
         Ok(Some(choice))
     }

@@ -1,7 +1,6 @@
 //! The simulated executor.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -9,39 +8,32 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use skep_proto::model::{NodeDescription, Platform, Resources, TaskId};
 
-use crate::order::{Exited, FaultKind, Recovered, Started, TaskOrder};
+use crate::order::{Exited, Recovered, Started, TaskOrder};
 use crate::sys::{ExecError, Executor};
+
+/// CPUs and memory of the machine.
+const RESOURCES: Resources = Resources { nano_cpus: 4_000_000_000, memory_bytes: 16 << 30, pids: 0 };
+
+/// Name of the image that does not exist. All other images exist.
+const MISSING_IMAGE: &str = "missing";
+
+/// Name of the image whose download never ends.
+const ENDLESS_IMAGE: &str = "endless";
 
 /// Properties of the simulated machine.
 #[derive(Clone, Debug)]
 pub struct SimConfig {
     /// Hostname of the machine.
     pub hostname: String,
-    /// CPUs and memory of the machine.
-    pub resources: Resources,
     /// Time that it takes to create a container. If zero, the call completes on its first poll.
     pub prepare: Duration,
     /// Time to start a program.
     pub start: Duration,
-    /// Time that a program needs to end after a stop request.
-    pub stop: Duration,
-    /// Name of the image that does not exist. All other images exist.
-    pub missing_image: String,
-    /// Name of the image whose download never ends.
-    pub endless_image: String,
 }
 
 impl Default for SimConfig {
     fn default() -> Self {
-        Self {
-            hostname: "sim".into(),
-            resources: Resources { nano_cpus: 4_000_000_000, memory_bytes: 16 << 30, pids: 0 },
-            prepare: Duration::ZERO,
-            start: Duration::ZERO,
-            stop: Duration::ZERO,
-            missing_image: "missing".into(),
-            endless_image: "endless".into(),
-        }
+        Self { hostname: "sim".into(), prepare: Duration::ZERO, start: Duration::ZERO }
     }
 }
 
@@ -56,12 +48,8 @@ struct SimTask {
 /// Counters of executed steps. Tests check these counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SimCounts {
-    /// Number of created containers.
-    pub prepared: usize,
     /// Number of started programs.
     pub started: usize,
-    /// Number of removed containers.
-    pub removed: usize,
     /// Maximum number of containers that were created at the same time.
     pub preparing_max: usize,
 }
@@ -78,7 +66,7 @@ struct SimState {
 #[derive(Debug, Default)]
 pub struct SimExecutor {
     config: SimConfig,
-    inner: Arc<Mutex<SimState>>,
+    inner: Mutex<SimState>,
 }
 
 impl SimExecutor {
@@ -144,7 +132,6 @@ impl SimExecutor {
         let mut inner = self.inner.lock();
         inner.preparing -= 1;
         if made {
-            inner.counts.prepared += 1;
             inner.tasks.insert(task, SimTask::default());
         }
     }
@@ -168,8 +155,8 @@ fn started(task: TaskId) -> Started {
 impl Executor for SimExecutor {
     async fn describe(&self) -> Result<NodeDescription, ExecError> {
         let platform = Platform { os: "linux".into(), architecture: "x86_64".into() };
-        let (hostname, resources) = (self.config.hostname.clone(), self.config.resources);
-        Ok(NodeDescription { hostname, platform, resources, ..NodeDescription::default() })
+        let hostname = self.config.hostname.clone();
+        Ok(NodeDescription { hostname, platform, resources: RESOURCES, ..NodeDescription::default() })
     }
 
     /// Measures a simulated task. Simulated tasks have no load.
@@ -178,7 +165,7 @@ impl Executor for SimExecutor {
     }
 
     async fn fetch_image(&self, order: &TaskOrder) -> Result<(), ExecError> {
-        if order.template.spec.container.image == self.config.endless_image {
+        if order.template.spec.container.image == ENDLESS_IMAGE {
             std::future::pending::<()>().await;
         }
         Ok(())
@@ -188,16 +175,16 @@ impl Executor for SimExecutor {
         self.begin_prepare();
         delay(self.config.prepare).await;
         let image = &order.template.spec.container.image;
-        let made = *image != self.config.missing_image;
+        let made = image != MISSING_IMAGE;
         self.end_prepare(order.task, made);
-        if made { Ok(()) } else { Err(failed("find the image", format!("no such image: {image}"))) }
+        if made { Ok(()) } else { Err(ExecError::of_task("find the image", format!("no such image: {image}"))) }
     }
 
     async fn start(&self, task: TaskId) -> Result<Started, ExecError> {
         delay(self.config.start).await;
         let mut inner = self.inner.lock();
         inner.counts.started += 1;
-        let found = inner.tasks.get_mut(&task).ok_or_else(|| failed("start", "no such container".to_owned()))?;
+        let found = inner.tasks.get_mut(&task).ok_or_else(|| ExecError::of_task("start", "no such container"))?;
         found.started = true;
         Ok(started(task))
     }
@@ -206,17 +193,13 @@ impl Executor for SimExecutor {
         std::future::poll_fn(|context| self.poll_exit(task, context.waker())).await
     }
 
-    async fn stop(&self, task: TaskId, grace: Duration) -> Result<Option<Exited>, ExecError> {
-        delay(self.config.stop.min(grace)).await;
-        let code = if self.config.stop > grace { 137 } else { 143 };
-        self.exit(task, Exited { code, ..Exited::default() });
+    async fn stop(&self, task: TaskId, _grace: Duration) -> Result<Option<Exited>, ExecError> {
+        self.exit(task, Exited { code: 143, ..Exited::default() });
         Ok(self.inner.lock().tasks.get(&task).and_then(|found| found.exit.clone()))
     }
 
     async fn remove(&self, task: TaskId) -> Result<(), ExecError> {
-        let mut inner = self.inner.lock();
-        let removed = inner.tasks.remove(&task).is_some();
-        inner.counts.removed += usize::from(removed);
+        self.inner.lock().tasks.remove(&task);
         Ok(())
     }
 
@@ -238,8 +221,4 @@ impl Executor for SimExecutor {
         };
         Ok(inner.tasks.iter().map(|(id, task)| (*id, state(*id, task))).collect())
     }
-}
-
-fn failed(action: &'static str, reason: String) -> ExecError {
-    ExecError { action, kind: FaultKind::Task, source: reason.into() }
 }

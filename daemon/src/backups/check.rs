@@ -17,7 +17,8 @@ pub(super) enum CheckDepth {
 }
 
 impl CheckDepth {
-    fn options(self, place: &pb::JobRepository) -> CheckOptions {
+    /// Returns options that note damaged packs for the next snapshot, if the swarm may write there.
+    pub(super) fn options(self, place: &pb::JobRepository) -> CheckOptions {
         let (part, parts) = match self {
             Self::KnownDamage => (0, u32::MAX),
             Self::Part(part) => (part, place.target.as_ref().map_or(1, pb::BackupTarget::check_parts)),
@@ -29,16 +30,6 @@ impl CheckDepth {
 
 fn is_active(place: &pb::JobRepository) -> bool {
     place.target.as_ref().is_some_and(pb::BackupTarget::is_active)
-}
-
-/// Checks a repository, and notes its damaged packs for the next snapshot if the swarm may write there.
-pub(super) async fn check(
-    repository: &Repository,
-    place: &pb::JobRepository,
-    depth: CheckDepth,
-    meter: &Meter,
-) -> RepoResult<CheckSummary> {
-    repository.check(depth.options(place), meter).await
 }
 
 /// Returns whether a check has come to its end, with or without a finding.
@@ -83,7 +74,7 @@ async fn check_one(
 ) -> RepoResult<()> {
     let is_active = is_active(place);
     let depth = if place.check_part == 0 { CheckDepth::All } else { CheckDepth::Part(place.check_part) };
-    let checked = check(repository, place, depth, meter).await;
+    let checked = repository.check(depth.options(place), meter).await;
     if is_given_up(place.status.as_ref(), &checked) {
         place.findings.get_or_insert_default().damage = Some(String::new());
     }

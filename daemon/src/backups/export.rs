@@ -1,18 +1,12 @@
 //! The reads of the leader: lists and exports. They keep the damage that they meet for the manager.
 
-use futures_util::StreamExt;
-use futures_util::stream::{self, BoxStream};
 use skep_backup::{Meter, Replicas, SnapshotList};
 use skep_proto::pb;
 use tokio::io::DuplexStream;
-use tokio_util::io::{ReaderStream, SyncIoBridge};
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::io::SyncIoBridge;
 
 use super::mending::damage_in_list;
-use super::{RepoResult, Targets, refused};
-
-/// Size of the parts of an export. The reader of the repository waits while one is unsent.
-const PART_BYTES: usize = 256 << 10;
+use super::{RepoResult, Targets};
 
 impl Targets {
     fn note_damage(&self, volume: &pb::VolumeBackup, target: &pb::BackupTarget, damage: String) {
@@ -38,32 +32,8 @@ impl Targets {
         listed
     }
 
-    /// Returns the parts of a tar archive.
-    pub(super) fn archive(
-        &self,
-        places: Vec<(pb::BackupTarget, String)>,
-        volume: pb::VolumeBackup,
-        paths: Vec<String>,
-    ) -> BoxStream<'static, Result<pb::ExportPart, String>> {
-        let (writer, reader) = tokio::io::duplex(PART_BYTES);
-        let targets = self.clone();
-        let is_selection = !paths.is_empty();
-        let writing = AbortOnDropHandle::new(tokio::spawn(async move {
-            targets.write_archive(&places, &volume, &paths, writer).await
-        }));
-        let parts = ReaderStream::with_capacity(reader, PART_BYTES).map(move |read| match read {
-            Ok(data) => Ok(pb::ExportPart { data: data.into(), is_last: false, is_selection }),
-            Err(error) => Err(error.to_string()),
-        });
-        let end = async move {
-            let written: RepoResult<()> = writing.await.unwrap_or_else(|error| Err(refused(error.to_string())));
-            let last = pb::ExportPart { data: Vec::new(), is_last: true, is_selection };
-            written.map(|()| last).map_err(|error| error.to_string())
-        };
-        parts.chain(stream::once(end)).boxed()
-    }
-
-    async fn write_archive(
+    /// Writes a snapshot as a tar archive.
+    pub(super) async fn write_archive(
         &self,
         places: &[(pb::BackupTarget, String)],
         volume: &pb::VolumeBackup,

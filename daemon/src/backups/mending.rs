@@ -6,7 +6,7 @@
 use skep_backup::{ContentId, Meter, RepoErrorKind, Repository, SnapshotInfo, SnapshotList};
 use skep_proto::pb;
 
-use super::check::{CheckDepth, check, has_finished};
+use super::check::{CheckDepth, has_finished};
 use super::listing::describe;
 use super::snapshot::open_places;
 use super::{BackupWorker, RepoResult, error_text};
@@ -100,7 +100,7 @@ impl Mending {
             let Some(status) = place.status.clone().filter(|it| it.holder == place.holder) else { continue };
             let mut known = KnownDamage::of(&status);
             if known == KnownDamage::Unrecorded {
-                let checked = check(&repository, place, CheckDepth::All, meter).await;
+                let checked = repository.check(CheckDepth::All.options(place), meter).await;
                 if has_finished(&checked) {
                     known = KnownDamage::Recorded;
                     report(place, error_text(&checked), true);
@@ -149,7 +149,7 @@ async fn is_history_gone(repository: &Repository, status: &pb::RepositoryStatus)
 async fn check_again(repository: &Repository, place: &mut pb::JobRepository, known: KnownDamage, meter: &Meter) {
     let met = repository.damage().map(|error| error.to_string());
     let Some(depth) = known.next_check(met.is_some()) else { return };
-    let checked = check(repository, place, depth, meter).await;
+    let checked = repository.check(depth.options(place), meter).await;
     if has_finished(&checked) {
         report(place, known.problem(error_text(&checked), met), true);
     } else if let Some(met) = met {

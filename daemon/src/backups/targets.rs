@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::stream::BoxStream;
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
 use parking_lot::Mutex;
 use skep_agent::executor::Sessions;
 use skep_backup::{
@@ -16,9 +17,14 @@ use skep_image::registry::PooledWebClient;
 use skep_manager::store::run::TargetAccess;
 use skep_proto::model::recovery_key::spellings;
 use skep_proto::pb::{self, TargetMethod};
+use tokio_util::io::ReaderStream;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::target_rules::{check_writer_text, key_to_keep, listed};
-use super::{Holder, RepoResult};
+use super::{Holder, RepoResult, refused};
+
+/// Size of the parts of an export. The reader of the repository waits while one is unsent.
+const PART_BYTES: usize = 256 << 10;
 
 /// The ways from this node to the targets.
 #[derive(Clone, Debug)]
@@ -173,7 +179,22 @@ impl TargetAccess for Targets {
         volume: pb::VolumeBackup,
         paths: Vec<String>,
     ) -> BoxStream<'static, Result<pb::ExportPart, String>> {
-        self.archive(places, volume, paths)
+        let (writer, reader) = tokio::io::duplex(PART_BYTES);
+        let targets = self.clone();
+        let is_selection = !paths.is_empty();
+        let writing = AbortOnDropHandle::new(tokio::spawn(async move {
+            targets.write_archive(&places, &volume, &paths, writer).await
+        }));
+        let parts = ReaderStream::with_capacity(reader, PART_BYTES).map(move |read| match read {
+            Ok(data) => Ok(pb::ExportPart { data: data.into(), is_last: false, is_selection }),
+            Err(error) => Err(error.to_string()),
+        });
+        let end = async move {
+            let written: RepoResult<()> = writing.await.unwrap_or_else(|error| Err(refused(error.to_string())));
+            let last = pb::ExportPart { data: Vec::new(), is_last: true, is_selection };
+            written.map(|()| last).map_err(|error| error.to_string())
+        };
+        parts.chain(stream::once(end)).boxed()
     }
 
     fn take_findings(&self) -> BTreeMap<(String, String), pb::RepositoryFindings> {

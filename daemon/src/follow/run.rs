@@ -56,7 +56,7 @@ async fn supervise(router: Router, api: DockerApi) {
     let (membership, mut is_manager) = (&router.local.membership, router.gate.watch());
     let (mut loops, mut swept_at) = (BTreeMap::new(), Instant::now());
     while is_manager.wait_for(|is_manager| *is_manager).await.is_ok() {
-        let store = membership.read_manager(|manager| manager.store().clone()).await;
+        let store = membership.store().await;
         let node = membership.agent_view().await.map(|agent| agent.identity.node.to_string());
         let mut subscription = store.as_ref().map(|store| store.subscribe_to(Topics { cluster: true, ..Topics::NONE }));
         let mut old = std::mem::take(&mut loops);

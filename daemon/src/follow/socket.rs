@@ -4,10 +4,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use http::header::AUTHORIZATION;
 use http::{HeaderValue, Request, Response};
-use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
@@ -22,15 +20,14 @@ use skep_proto::model::rights::USER_HEADER;
 use skep_proto::model::{ApiToken, BearerToken};
 use skep_proto::pb;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::task::JoinSet;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::log::StepLog;
-use crate::grpc::public::{first_message, put_message, read_request};
+use crate::grpc::public::{credentials, encoded, first_message, read_request};
 use crate::grpc::router::Router;
 use crate::origin::Origin;
-use crate::socket::{delay_after_error, speaks_http2};
+use crate::socket::{serve_clients, speaks_http2};
 
 /// Maximum number of connections. Further ones wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 64;
@@ -65,17 +62,8 @@ fn origin() -> Origin {
 impl StepSocket {
     /// Serves clients. Dropping the future ends their connections.
     pub(super) async fn accept(self, listener: UnixListener) -> Infallible {
-        let (socket, mut connections) = (Arc::new(self), JoinSet::new());
-        loop {
-            tokio::select! {
-                Some(_) = connections.join_next() => {}
-                accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
-                    if let Ok((stream, _)) = delay_after_error(accepted).await {
-                        connections.spawn(Arc::clone(&socket).serve(stream));
-                    }
-                }
-            }
-        }
+        let socket = Arc::new(self);
+        serve_clients(listener, CONNECTIONS_MAX, move |stream| Arc::clone(&socket).serve(stream)).await
     }
 
     async fn serve(self: Arc<Self>, stream: UnixStream) {
@@ -133,16 +121,8 @@ impl StepSocket {
 
     fn login(&self, image: &str) -> Option<pb::RegistryCredentials> {
         let login = self.follower.secrets.as_ref()?.registry_logins.get(parse_reference(image).ok()?.registry())?;
-        let pb::RegistryLogin { username, password, identity_token } = login.clone();
-        Some(pb::RegistryCredentials { username, password, identity_token })
+        Some(credentials(login))
     }
-}
-
-/// Returns the body of a request with this message.
-pub(super) fn encoded(message: &impl Message) -> Body {
-    let mut bytes = Vec::new();
-    put_message(&mut bytes, |out| out.extend(message.encode_to_vec()));
-    Body::new(Full::new(Bytes::from(bytes)))
 }
 
 /// Changes the message of a request.

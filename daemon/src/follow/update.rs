@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::sync::Arc;
 
-use http::{Request, Response};
+use http::Request;
 use http_body_util::Full;
 use parking_lot::Mutex;
 use prost::Message;
@@ -20,9 +20,9 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::repository::{LISTING_TIME_MAX, Repository, failure};
-use super::socket::encoded;
 use super::workspace::{Workspace, private_folder};
-use crate::grpc::public::{first_message, read_request};
+use crate::gate::ResponseFuture;
+use crate::grpc::public::{encoded, first_message, read_request};
 use crate::grpc::router::Router;
 
 /// The private and the public key for each address that no follower has yet. The user adds the public key
@@ -30,14 +30,13 @@ use crate::grpc::router::Router;
 static OFFERED_KEYS: Mutex<BTreeMap<String, (String, String)>> = Mutex::new(BTreeMap::new());
 
 /// Answers `UpdateFollower`.
-pub(crate) async fn update_follower(router: Router, request: Request<Body>) -> Result<Response<Body>, Status> {
+pub(crate) async fn update_follower(router: Router, request: Request<Body>) -> Result<ResponseFuture, Status> {
     let (mut head, body) = request.into_parts();
     let body = read_request(body).await?;
     let Some(mut update) = first_message(&body).and_then(|message| pb::UpdateFollowerRequest::decode(message).ok())
     else {
         // The leader refuses it, after it has checked the rights.
-        let Ok(response) = router.gate.call(Request::from_parts(head, Body::new(Full::new(body)))).await;
-        return Ok(response);
+        return Ok(router.gate.call(Request::from_parts(head, Body::new(Full::new(body)))));
     };
     head.headers.remove(http::header::CONTENT_LENGTH);
     if !update.dry_run {
@@ -52,8 +51,7 @@ pub(crate) async fn update_follower(router: Router, request: Request<Body>) -> R
             .await?;
         Box::pin(complete(&router, &mut update)).await.map_err(Status::failed_precondition)?;
     }
-    let Ok(response) = router.gate.call(Request::from_parts(head, encoded(&update))).await;
-    Ok(response)
+    Ok(router.gate.call(Request::from_parts(head, encoded(&update))))
 }
 
 /// Returns the settings on which the fetch of a commit depends.

@@ -12,7 +12,7 @@ use tokio_stream::iter;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::image::ReplyStream;
+use super::ReplyStream;
 use super::status::container_status;
 
 /// Maximum number of log lines in one reply. Further lines go into the next reply. Even the longest

@@ -2,7 +2,6 @@
 //! in memory as a whole.
 
 use std::io;
-use std::pin::Pin;
 
 use bytes::Bytes;
 use skep_engine::image::changes;
@@ -11,14 +10,12 @@ use skep_image::{Image, ImageConfig, ImageError, ImageStore};
 use skep_proto::pb;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_stream::{Stream, StreamExt, iter};
+use tokio_stream::{StreamExt, iter};
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::{Status, Streaming};
 
+use super::ReplyStream;
 use super::status::{image_status, invalid};
-
-/// Stream of replies to one request.
-pub(crate) type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Maximum number of upload messages that are received but not yet written to disk. At this limit,
 /// the client must wait.

@@ -11,8 +11,7 @@ use skep_proto::pb::local_server::Local;
 use skep_runtime::Runtime;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::image::ReplyStream;
-use super::{container, image, network, registry, swarm};
+use super::{Reply, ReplyStream, container, image, network, registry, swarm};
 use crate::audit::{self, AuditQueue};
 use crate::membership::Membership;
 
@@ -41,7 +40,7 @@ impl LocalService {
         (action, object): (&str, String),
         request: Request<T>,
         make: impl FnOnce(T) -> F,
-    ) -> Result<Response<R>, Status> {
+    ) -> Reply<R> {
         let record = audit::record(pb::AuditKind::Local, action, request.metadata().as_ref());
         let reply = make(request.into_inner()).await?;
         self.audit.add(pb::AuditRecord { object, ..record });
@@ -56,122 +55,89 @@ impl Local for LocalService {
     type ListImagesStream = ReplyStream<pb::Image>;
     type PullImageStream = ReplyStream<pb::PullImageReply>;
 
-    async fn info(&self, request: Request<pb::InfoRequest>) -> Result<Response<pb::InfoReply>, Status> {
+    async fn info(&self, request: Request<pb::InfoRequest>) -> Reply<pb::InfoReply> {
         if request.metadata().contains_key("authorization") {
             return Ok(Response::new(swarm::limited_info(&self.membership).await));
         }
         Ok(Response::new(swarm::info(&self.membership, &self.runtime).await))
     }
 
-    async fn swarm_init(&self, request: Request<pb::SwarmInitRequest>) -> Result<Response<pb::SwarmInitReply>, Status> {
+    async fn swarm_init(&self, request: Request<pb::SwarmInitRequest>) -> Reply<pb::SwarmInitReply> {
         self.change(("init", "swarm".into()), request, |it| swarm::init(&self.membership, it)).await
     }
 
-    async fn swarm_join(&self, request: Request<pb::SwarmJoinRequest>) -> Result<Response<pb::SwarmJoinReply>, Status> {
+    async fn swarm_join(&self, request: Request<pb::SwarmJoinRequest>) -> Reply<pb::SwarmJoinReply> {
         self.change(("join", "swarm".into()), request, |it| swarm::join(&self.membership, it)).await
     }
 
-    async fn swarm_leave(
-        &self,
-        request: Request<pb::SwarmLeaveRequest>,
-    ) -> Result<Response<pb::SwarmLeaveReply>, Status> {
+    async fn swarm_leave(&self, request: Request<pb::SwarmLeaveRequest>) -> Reply<pb::SwarmLeaveReply> {
         // The node cannot report anything after it has left, so the record describes the request.
         let record = audit::record(pb::AuditKind::Local, "leave", request.metadata().as_ref());
         self.audit.add(pb::AuditRecord { object: "swarm".into(), detail: "requested".into(), ..record });
         swarm::leave(&self.membership, request.into_inner()).await.map(Response::new)
     }
 
-    async fn swarm_unlock(
-        &self,
-        request: Request<pb::SwarmUnlockRequest>,
-    ) -> Result<Response<pb::SwarmUnlockReply>, Status> {
+    async fn swarm_unlock(&self, request: Request<pb::SwarmUnlockRequest>) -> Reply<pb::SwarmUnlockReply> {
         self.change(("unlock", "swarm".into()), request, |it| swarm::unlock(&self.membership, it)).await
     }
 
-    async fn swarm_restore(
-        &self,
-        request: Request<Streaming<pb::SwarmRestoreRequest>>,
-    ) -> Result<Response<pb::SwarmInitReply>, Status> {
+    async fn swarm_restore(&self, request: Request<Streaming<pb::SwarmRestoreRequest>>) -> Reply<pb::SwarmInitReply> {
         self.change(("restore", "swarm".into()), request, |it| swarm::restore(&self.membership, it)).await
     }
 
-    async fn examine_network(&self, _: Request<pb::Empty>) -> Result<Response<pb::NetworkReport>, Status> {
+    async fn examine_network(&self, _: Request<pb::Empty>) -> Reply<pb::NetworkReport> {
         network::examine(self.runtime.mesh().clone(), &self.networks).await.map(Response::new)
     }
 
-    async fn list_containers(
-        &self,
-        request: Request<pb::ListContainersRequest>,
-    ) -> Result<Response<Self::ListContainersStream>, Status> {
+    async fn list_containers(&self, request: Request<pb::ListContainersRequest>) -> Reply<Self::ListContainersStream> {
         Ok(Response::new(container::list(&self.containers, request.into_inner().all)))
     }
 
-    async fn inspect_container(&self, request: Request<pb::ContainerRef>) -> Result<Response<pb::Container>, Status> {
+    async fn inspect_container(&self, request: Request<pb::ContainerRef>) -> Reply<pb::Container> {
         container::inspect(&self.containers, &request.into_inner().r#ref).map(Response::new)
     }
 
-    async fn container_logs(
-        &self,
-        request: Request<pb::ContainerLogsRequest>,
-    ) -> Result<Response<Self::ContainerLogsStream>, Status> {
+    async fn container_logs(&self, request: Request<pb::ContainerLogsRequest>) -> Reply<Self::ContainerLogsStream> {
         container::logs(&self.containers, &request.into_inner()).map(Response::new)
     }
 
-    async fn list_images(&self, _: Request<pb::ListImagesRequest>) -> Result<Response<ReplyStream<pb::Image>>, Status> {
+    async fn list_images(&self, _: Request<pb::ListImagesRequest>) -> Reply<ReplyStream<pb::Image>> {
         image::list(self.runtime.images()).await.map(Response::new)
     }
 
-    async fn inspect_image(&self, request: Request<pb::ImageRef>) -> Result<Response<pb::Image>, Status> {
+    async fn inspect_image(&self, request: Request<pb::ImageRef>) -> Reply<pb::Image> {
         image::inspect(self.runtime.images(), request.into_inner().r#ref).await.map(Response::new)
     }
 
-    async fn remove_image(
-        &self,
-        request: Request<pb::RemoveImageRequest>,
-    ) -> Result<Response<pb::RemoveImageReply>, Status> {
+    async fn remove_image(&self, request: Request<pb::RemoveImageRequest>) -> Reply<pb::RemoveImageReply> {
         let object = format!("image {}", request.get_ref().r#ref);
         self.change(("remove", object), request, |it| image::remove(self.runtime.images(), it)).await
     }
 
-    async fn tag_image(&self, request: Request<pb::TagImageRequest>) -> Result<Response<pb::TagImageReply>, Status> {
+    async fn tag_image(&self, request: Request<pb::TagImageRequest>) -> Reply<pb::TagImageReply> {
         let object = format!("image {}", request.get_ref().target);
         self.change(("tag", object), request, |it| image::tag(self.runtime.images(), it)).await
     }
 
-    async fn import_image(
-        &self,
-        request: Request<Streaming<pb::ImageUpload>>,
-    ) -> Result<Response<pb::ImageUploadReply>, Status> {
+    async fn import_image(&self, request: Request<Streaming<pb::ImageUpload>>) -> Reply<pb::ImageUploadReply> {
         self.change(("import", "image".into()), request, |it| image::import(self.runtime.images(), it)).await
     }
 
-    async fn load_image(
-        &self,
-        request: Request<Streaming<pb::ImageUpload>>,
-    ) -> Result<Response<pb::ImageUploadReply>, Status> {
+    async fn load_image(&self, request: Request<Streaming<pb::ImageUpload>>) -> Reply<pb::ImageUploadReply> {
         self.change(("load", "image".into()), request, |it| image::load(self.runtime.images(), it)).await
     }
 
-    async fn pull_image(
-        &self,
-        request: Request<pb::PullImageRequest>,
-    ) -> Result<Response<ReplyStream<pb::PullImageReply>>, Status> {
+    async fn pull_image(&self, request: Request<pb::PullImageRequest>) -> Reply<ReplyStream<pb::PullImageReply>> {
         let object = format!("image {}", request.get_ref().reference);
         self.change(("pull", object), request, |it| std::future::ready(registry::pull(&self.registries, it))).await
     }
 
-    async fn resolve_image(
-        &self,
-        request: Request<pb::ResolveImageRequest>,
-    ) -> Result<Response<pb::ResolveImageReply>, Status> {
+    async fn resolve_image(&self, request: Request<pb::ResolveImageRequest>) -> Reply<pb::ResolveImageReply> {
         let (metadata, _, request) = request.into_parts();
         crate::registry::resolve(self, metadata.as_ref(), request).await.map(Response::new)
     }
 
-    async fn list_image_volumes(
-        &self,
-        request: Request<pb::ListImageVolumesRequest>,
-    ) -> Result<Response<pb::ImageVolumes>, Status> {
+    async fn list_image_volumes(&self, request: Request<pb::ListImageVolumesRequest>) -> Reply<pb::ImageVolumes> {
         let (metadata, _, request) = request.into_parts();
         Ok(Response::new(crate::registry::image_volumes(self, metadata.as_ref(), request).await))
     }
@@ -179,7 +145,7 @@ impl Local for LocalService {
     async fn check_registry_login(
         &self,
         request: Request<pb::CheckRegistryLoginRequest>,
-    ) -> Result<Response<pb::CheckRegistryLoginReply>, Status> {
+    ) -> Reply<pb::CheckRegistryLoginReply> {
         registry::check_login(&self.registries, request.into_inner()).await.map(Response::new)
     }
 }

@@ -21,3 +21,9 @@ pub(crate) mod router;
 pub(crate) mod secret_import;
 pub(crate) mod status;
 pub(crate) mod swarm;
+
+/// The reply to one request.
+pub(crate) type Reply<T> = Result<tonic::Response<T>, tonic::Status>;
+
+/// Stream of replies to one request.
+type ReplyStream<T> = futures_util::stream::BoxStream<'static, Result<T, tonic::Status>>;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::StreamExt;
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream;
 use skep_agent::executor::{RuntimeExecutor, volume_requests};
 use skep_api::node_link;
 use skep_api::tunnel::{self, TunnelParts};
@@ -17,12 +17,9 @@ use tonic::service::Routes;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{network, port_test};
+use super::{Reply, ReplyStream, network, port_test};
 use crate::backups::Holder;
 use crate::membership::MembershipConfig;
-
-type Reply<T> = Result<Response<T>, Status>;
-type Replies<T> = BoxStream<'static, Result<T, Status>>;
 
 /// The service `NodeAgent` for one session.
 struct NodeService {
@@ -57,9 +54,9 @@ fn done(result: Result<(), impl Into<Status>>) -> Reply<pb::Empty> {
 
 #[tonic::async_trait]
 impl NodeAgent for NodeService {
-    type ReadHistoryStream = Replies<pb::HistoryAnswer>;
+    type ReadHistoryStream = ReplyStream<pb::HistoryAnswer>;
     type ServeGuestStream = TunnelParts;
-    type HoldOneOffStream = Replies<pb::Empty>;
+    type HoldOneOffStream = ReplyStream<pb::Empty>;
     type SendImageStream = TunnelParts;
 
     async fn read_history(&self, request: Request<Streaming<pb::HistoryQuestion>>) -> Reply<Self::ReadHistoryStream> {

@@ -12,7 +12,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::image::{ReplyStream, image_message};
+use super::ReplyStream;
+use super::image::image_message;
 use super::status::{image_status, invalid, registry_status};
 
 /// Minimum time between two progress messages. Users could not read faster updates.

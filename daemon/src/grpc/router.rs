@@ -20,7 +20,7 @@ use super::local::LocalService;
 use super::public::{PublicApi, StandardServices, empty_reply, first_message, read_request};
 use crate::audit;
 use crate::deadline::with_deadline;
-use crate::gate::{Gate, ResponseFuture, bearer_token, is_call_of, is_cluster_call, refuse};
+use crate::gate::{Gate, ResponseFuture, answer, bearer_token, is_call_of, is_cluster_call, refuse};
 use crate::registry::ClusterRegistry;
 
 /// Maximum size of a message on the local socket in bytes. A backup sends each object in one
@@ -115,8 +115,7 @@ impl Router {
                 "failed to follow a branch: the manager {name} lacks the program git; install it on each manager"
             )))
         } else if request.uri().path() == UPDATE_FOLLOWER {
-            let updating = crate::follow::update_follower(self.clone(), request);
-            Box::pin(async move { Ok(updating.await.unwrap_or_else(Status::into_http)) })
+            answer(crate::follow::update_follower(self.clone(), request))
         } else {
             self.gate.call(request)
         }

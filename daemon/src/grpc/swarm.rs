@@ -21,7 +21,7 @@ use tonic::{Status, Streaming};
 use super::status::{invalid, membership_status};
 use crate::address;
 use crate::address::{NodeAddresses, candidates};
-use crate::membership::{AddressChange, InitOptions, Membership, RestoreOptions};
+use crate::membership::{InitOptions, Membership, RestoreOptions};
 
 /// After this time, a join ends without its warning about NAT.
 const NAT_CHECK_TIME_MAX: Duration = Duration::from_secs(5);
@@ -37,8 +37,8 @@ pub(crate) async fn init(
                 "failed to change the data path address: a node keeps it until it leaves the swarm; omit --data-path-addr",
             ));
         }
-        let addresses = AddressChange { listen: request.listen_addr, advertise: request.advertise_addr };
-        let sole_manager = membership.force_new_cluster(&addresses).await.map_err(|e| membership_status(&e))?;
+        let forced = membership.force_new_cluster(&request.listen_addr, &request.advertise_addr).await;
+        let sole_manager = forced.map_err(|e| membership_status(&e))?;
         (sole_manager.advertise, sole_manager.lost_managers)
     } else {
         let options = init_options(&request)?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use skep_manager::history::DiaryKeeper;
 use skep_manager::store::{ChangedObjects, Store, Topics};
-use skep_manager::{Manager, sys};
+use skep_manager::sys;
 use skep_proto::model::Moment;
 use skep_proto::pb::{DiaryEntry, DiaryKind};
 use tokio::task::spawn_blocking;
@@ -42,16 +42,12 @@ fn own_stop(router: &Router) -> Vec<DiaryEntry> {
     [(from, false), (to, true)].map(entry).into()
 }
 
-async fn current_store(router: &Router) -> Option<Store> {
-    router.local.membership.read_manager(|manager: &Manager| manager.store().clone()).await
-}
-
 /// Keeps the diary whenever this node is a manager.
 pub(super) async fn run(router: &Router) {
     append(router, own_stop(router)).await;
     let mut is_manager = router.gate.watch();
     while is_manager.wait_for(|is_manager| *is_manager).await.is_ok() {
-        if let Some(store) = current_store(router).await {
+        if let Some(store) = router.local.membership.store().await {
             follow(router, &store).await;
         }
         sleep(PAUSE).await;
@@ -67,7 +63,7 @@ async fn follow(router: &Router, store: &Store) {
     // A manager that has just started has no leader either, but has not lost one.
     let mut had_leader = None;
     let mut last_kill = Moment(0);
-    while current_store(router).await.is_some_and(|current| current.is_same(store)) {
+    while router.local.membership.store().await.is_some_and(|current| current.is_same(store)) {
         let began = Instant::now();
         let mut entries = keeper.news(&store.read(), &changed, sys::now());
         entries.extend(store.leader_state().kills_after(last_kill).into_iter().inspect(|it| last_kill = Moment(it.at)));

@@ -74,7 +74,7 @@ async fn join_swarm(
         true => Some(Manager::join(manager::config(files, &swarm, &identity)?, &Default::default()).await?),
         false => None,
     };
-    machine.activate(swarm, identity, manager).await
+    machine.activate(swarm, identity, manager, None).await
 }
 
 /// Finishes a join that was interrupted because the daemon ended. If the managers refuse the

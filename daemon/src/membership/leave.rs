@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::join::{gets_session, withdraw_unfinished_join};
 use super::machine::Machine;
+use super::manager::stop_manager;
 use super::state::{Active, MembershipState, NOT_IN_A_SWARM, SharedState};
 use crate::backups::Holder;
 use crate::gate::Gate;
@@ -181,9 +182,7 @@ async fn leave_swarm(gate: &Gate, active: Active) -> anyhow::Result<VoterStatus>
         gets_session(active.agent.view(), SESSION_TIME_MAX).await;
     }
     let left = active.agent.leave().await;
-    if let Some(manager) = active.manager {
-        manager.shutdown().await;
-    }
+    stop_manager(active.manager).await;
     left.context("remove the tasks of this node")?;
     Ok(vote)
 }

@@ -1,7 +1,7 @@
 //! Starts an agent on this machine, and removes what a swarm has left on it.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -86,7 +86,7 @@ impl Machine {
     /// # Errors
     /// If the resources of the machine cannot be read.
     pub(super) async fn description(&self) -> anyhow::Result<NodeDescription> {
-        let found = self.executor().describe().await?;
+        let found = self.executor(None).describe().await?;
         let MembershipConfig { hostname, labels, .. } = &self.config;
         Ok(NodeDescription {
             hostname: hostname.clone(),
@@ -96,21 +96,9 @@ impl Machine {
         })
     }
 
-    fn executor(&self) -> RuntimeExecutor {
-        let MembershipConfig { hostname, containers, registries, .. } = &self.config;
-        RuntimeExecutor::new(containers.clone(), registries.clone(), Some(hostname.clone()), self.config.tasks.clone())
-            .with_api_sockets(self.config.task_sockets.clone())
-            .with_history(Arc::clone(&self.config.history.store))
-    }
-
-    /// Starts the agent. If that fails, stops the manager.
-    pub(super) async fn activate(
-        &self,
-        swarm: SwarmFile,
-        identity: Identity,
-        manager: Option<Manager>,
-    ) -> anyhow::Result<Box<Active>> {
-        self.start_agent(swarm, identity, manager, None).await
+    fn executor(&self, own_address: Option<IpAddr>) -> RuntimeExecutor {
+        let MembershipConfig { hostname, containers, registries, tasks, .. } = &self.config;
+        RuntimeExecutor::new(containers.clone(), registries.clone(), hostname.clone(), own_address, tasks.clone())
     }
 
     /// Starts only an agent that tells the manager at `original` about this copy of its disk.
@@ -124,10 +112,11 @@ impl Machine {
         let notice = copy_notice(&original.ip().to_string(), &copy.to_string());
         tracing::error!("{notice}");
         let managers = [original.to_string()].into_iter().chain(swarm.managers.clone()).collect();
-        self.start_agent(SwarmFile { managers, ..swarm }, identity, None, Some(notice)).await
+        self.activate(SwarmFile { managers, ..swarm }, identity, None, Some(notice)).await
     }
 
-    async fn start_agent(
+    /// Starts the agent. If that fails, stops the manager. Only the copy of a node has a `copy_notice`.
+    pub(super) async fn activate(
         &self,
         swarm: SwarmFile,
         identity: Identity,
@@ -141,13 +130,13 @@ impl Machine {
             vault: self.files.vault.clone(),
             identity: Arc::new(identity.clone()),
             managers: own.map(|own| own.to_string()).into_iter().chain(swarm.managers.clone()).collect(),
-            address: swarm.advertise.parse().map_or(swarm.advertise.clone(), |own: SocketAddr| own.ip().to_string()),
+            address: address::host(&swarm.advertise),
             hostname: Some(self.config.hostname.clone()),
             data_path_address: swarm.data_path,
             labels: self.config.labels.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
         };
-        let executor = self.executor().with_own_address(own_address::remember(&self.config.data_dir, &swarm));
+        let executor = self.executor(own_address::remember(&self.config.data_dir, &swarm));
         let (sessions, jobs, executor) = (executor.sessions(), executor.backup_jobs(), Arc::new(executor));
         self.config.history.enter_swarm(identity.cluster).await;
         let started = match copy_notice {
@@ -196,7 +185,7 @@ impl Machine {
         let identity = Identity::new(pems.certificate, pems.key, pems.root)?;
         identity::disk::store(&self.files.vault, &identity)?;
         self.files.write_swarm(&swarm)?;
-        self.activate(swarm, identity, Some(manager)).await
+        self.activate(swarm, identity, Some(manager), None).await
     }
 
     /// Runs `setup` on a machine without any remains of a swarm. Removes its files if it fails.

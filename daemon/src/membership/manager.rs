@@ -90,12 +90,6 @@ pub(super) fn merge_managers(named: &[String], swarm: &SwarmFile) -> Vec<String>
     named.iter().chain(before).take(STORED_MANAGERS_MAX).cloned().collect()
 }
 
-/// Returns the address on which this node listens as a manager. A node that has never been a
-/// manager uses the default.
-pub(super) fn listen_address(swarm: &SwarmFile) -> anyhow::Result<SocketAddr> {
-    address::listen(&swarm.listen)
-}
-
 /// Converts the agent's [`Identity`] to the [`NodeIdentity`] that the manager uses.
 pub(super) fn node_identity(identity: &Identity) -> NodeIdentity {
     NodeIdentity {
@@ -121,28 +115,6 @@ pub(super) fn renew_if_expiring(vault: &Vault, manager: &Manager, identity: Iden
     manager.use_identity(&node_identity(&identity))?;
     tracing::info!(node.id = %identity.node, "this manager renewed its certificate by itself");
     Ok(identity)
-}
-
-/// Calls [`renew_if_expiring`] during node startup.
-///
-/// # Errors
-/// If the new certificate cannot be issued, stored or used. After an error, the manager is stopped.
-pub(super) async fn renew_at_start(
-    vault: &Vault,
-    manager: Option<Manager>,
-    identity: Identity,
-) -> anyhow::Result<(Identity, Option<Manager>)> {
-    let renewed = match &manager {
-        Some(manager) => renew_if_expiring(vault, manager, identity),
-        None => Ok(identity),
-    };
-    match renewed {
-        Ok(identity) => Ok((identity, manager)),
-        Err(error) => {
-            stop_manager(manager).await;
-            Err(error)
-        }
-    }
 }
 
 /// Stops the manager, if there is one. This releases its files for the next start attempt.

@@ -51,6 +51,5 @@ mod status;
 pub(crate) use init::InitOptions;
 pub(crate) use machine::MembershipConfig;
 pub(crate) use node::{Membership, STOP_TIME_MAX};
-pub(crate) use recovery::AddressChange;
 pub(crate) use restore::{RestoreOptions, refuse_living_managers};
 pub(crate) use state::AlreadyAMember;

@@ -8,7 +8,7 @@ use skep_agent::identity::Identity;
 use skep_agent::identity::client::JoinOptions;
 use skep_common::delay::DoublingDelay;
 use skep_manager::run::Manager;
-use skep_manager::store::State as ClusterState;
+use skep_manager::store::{State as ClusterState, Store};
 use skep_proto::model::{NodeDescription, NodeId, UnlockKey};
 use skep_proto::pb;
 use skep_proto::sys::essential;
@@ -16,10 +16,10 @@ use tokio::sync::Mutex;
 
 use super::init::{self, InitOptions};
 use super::machine::{Machine, MembershipConfig};
-use super::recovery::{self, AddressChange, SoleManager};
+use super::recovery::{self, SoleManager};
 use super::restore::{self, RestoreOptions};
 use super::state::{MembershipState, SharedState};
-use super::{agent_watch, autolock, docker, join, leave, own_address, start, status};
+use super::{agent_watch, autolock, docker, join, leave, manager, own_address, start, status};
 use crate::address::NodeAddresses;
 use crate::gate::Gate;
 use crate::swarm_events::SwarmEvents;
@@ -110,9 +110,7 @@ impl Membership {
                 tracing::error!(error = %skep_proto::chain::chain(&error), "the agent did not stop cleanly");
             }
             self.shared.gate.close("this daemon is stopping");
-            if let Some(manager) = active.manager {
-                manager.shutdown().await;
-            }
+            manager::stop_manager(active.manager).await;
         }
     }
 
@@ -206,8 +204,12 @@ impl Membership {
     }
 
     /// See [`recovery::force_new_cluster`].
-    pub(crate) async fn force_new_cluster(self: &Arc<Self>, change: &AddressChange) -> anyhow::Result<SoleManager> {
-        recovery::force_new_cluster(&self.machine.files, &self.shared, change, || self.retry_start()).await
+    pub(crate) async fn force_new_cluster(
+        self: &Arc<Self>,
+        listen: &str,
+        advertise: &str,
+    ) -> anyhow::Result<SoleManager> {
+        recovery::force_new_cluster(&self.machine.files, &self.shared, listen, advertise, || self.retry_start()).await
     }
 
     /// Fails if the machine is part of a swarm.
@@ -260,6 +262,11 @@ impl Membership {
         self.shared.state.lock().await.manager().map(read)
     }
 
+    /// Returns the store of this node's manager. Returns `None` if no manager runs.
+    pub(crate) async fn store(&self) -> Option<Store> {
+        self.read_manager(|manager| manager.store().clone()).await
+    }
+
     /// Returns the ways to the backup targets, or `None` if the node is not active in a swarm.
     pub(crate) async fn targets(&self) -> Option<crate::backups::Targets> {
         self.shared.state.lock().await.active().map(|active| active.targets.clone())
@@ -267,10 +274,7 @@ impl Membership {
 
     /// Returns the state of this node's agent, or `None` if no agent runs.
     pub(crate) async fn agent_view(&self) -> Option<skep_agent::AgentView> {
-        match &*self.shared.state.lock().await {
-            MembershipState::Active(active) => Some(active.agent.view().borrow().clone()),
-            _ => None,
-        }
+        self.shared.state.lock().await.active().map(|active| active.agent.view().borrow().clone())
     }
 
     /// See [`Machine::description`].

@@ -25,6 +25,7 @@ use skep_proto::disk::{replace, wipe};
 use skep_proto::model::{Availability, JoinAttempt};
 
 use crate::address::NodeAddresses;
+use crate::data_dir::{read_file, remove_file};
 
 /// Content of `join.json`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,15 +38,16 @@ struct JoinFile {
     advertise: String,
     #[serde(default)]
     data_path: Option<std::net::IpAddr>,
-    availability: StoredAvailability,
+    #[serde(with = "StoredAvailability")]
+    availability: Availability,
 }
 
 /// The current format of `join.json`.
 const FORMAT: u32 = 1;
 
 /// Availability of the node, as stored in the file.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Availability", rename_all = "lowercase")]
 enum StoredAvailability {
     Active,
     Pause,
@@ -78,7 +80,7 @@ impl JoinStore {
             listen: addresses.listen.to_string(),
             advertise: addresses.advertise.clone(),
             data_path: addresses.data_path,
-            availability: options.availability.into(),
+            availability: options.availability,
         };
         let text = serde_json::to_vec_pretty(&file).context("encode the join")?;
         replace(&self.file, &text, 0o600).with_context(|| format!("write {}", self.file.display()))
@@ -86,7 +88,7 @@ impl JoinStore {
 
     /// Reads an unfinished join that was stored before the daemon restarted.
     pub(super) fn read(&self) -> anyhow::Result<Option<(NodeAddresses, JoinOptions)>> {
-        let Some(text) = read(&self.file)? else { return Ok(None) };
+        let Some(text) = read_file(&self.file)? else { return Ok(None) };
         let damaged = || {
             format!(
                 "parse {}, which describes an interrupted join; use `skep swarm leave --force`",
@@ -97,32 +99,26 @@ impl JoinStore {
         if file.format != FORMAT {
             bail!("read {}: a newer version of skep has written it (format {})", self.file.display(), file.format);
         }
-        let token = read(&self.token)?.and_then(|text| String::from_utf8(text).ok()?.parse().ok());
+        let token = read_file(&self.token)?.and_then(|text| String::from_utf8(text).ok()?.parse().ok());
         let options = JoinOptions {
             address: file.manager,
             digest: file.digest.parse().with_context(damaged)?,
             token,
             description: skep_proto::model::NodeDescription::default(),
-            availability: file.availability.into(),
+            availability: file.availability,
             attempt: JoinAttempt::from_bytes(&file.attempt).with_context(damaged)?,
         };
-        Ok(Some((
-            NodeAddresses {
-                listen: file.listen.parse().with_context(damaged)?,
-                advertise: file.advertise,
-                data_path: file.data_path,
-            },
-            options,
-        )))
+        let listen = file.listen.parse().with_context(damaged)?;
+        Ok(Some((NodeAddresses { listen, advertise: file.advertise, data_path: file.data_path }, options)))
     }
 
     /// Removes both files, because the join is finished or has failed.
     pub(super) fn forget(&self) -> anyhow::Result<()> {
         // Remove `join.json` first. Without it, a token file that is left over after a crash is
         // never used.
-        remove(&self.file)?;
+        remove_file(&self.file)?;
         wipe_if_present(&self.token).with_context(|| format!("wipe {}", self.token.display()))?;
-        remove(&self.token)
+        remove_file(&self.token)
     }
 }
 
@@ -130,38 +126,10 @@ fn create_private(path: &Path) -> std::io::Result<fs::File> {
     OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(path)
 }
 
-fn read(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
-    if_exists(fs::read(path)).with_context(|| format!("read {}", path.display()))
-}
-
 /// Overwrites the file with zeros, if it exists. This erases the token in case the run directory is
 /// on a disk instead of in memory.
 fn wipe_if_present(path: &Path) -> std::io::Result<()> {
     if_exists(OpenOptions::new().write(true).open(path))?.map_or(Ok(()), |file| wipe(&file))
-}
-
-fn remove(path: &Path) -> anyhow::Result<()> {
-    if_exists(fs::remove_file(path)).map(drop).with_context(|| format!("remove {}", path.display()))
-}
-
-impl From<Availability> for StoredAvailability {
-    fn from(availability: Availability) -> Self {
-        match availability {
-            Availability::Active => Self::Active,
-            Availability::Pause => Self::Pause,
-            Availability::Drain => Self::Drain,
-        }
-    }
-}
-
-impl From<StoredAvailability> for Availability {
-    fn from(stored: StoredAvailability) -> Self {
-        match stored {
-            StoredAvailability::Active => Self::Active,
-            StoredAvailability::Pause => Self::Pause,
-            StoredAvailability::Drain => Self::Drain,
-        }
-    }
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::autolock;
 use super::files::SwarmFiles;
-use super::manager::{self, advertised_for, listen_address};
+use super::manager::{self, advertised_for};
 use super::state::{Active, MembershipState, SharedState};
 use crate::address::{self, NodeAddresses, candidates};
 use crate::data_dir::SwarmFile;
@@ -41,15 +41,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Error message for cluster calls while the manager restarts.
 const RECOVERING: &str = "this manager is becoming the only one of its swarm; try again in a moment";
 
-/// New addresses of this machine. An empty string means no change.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct AddressChange {
-    /// New listen address, `IP[:PORT]`.
-    pub listen: String,
-    /// New advertised address, `IP|INTERFACE[:PORT]`.
-    pub advertise: String,
-}
-
 /// Result of an operation that made this machine the only manager of a swarm.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SoleManager {
@@ -60,7 +51,7 @@ pub(crate) struct SoleManager {
 }
 
 /// Makes this manager the only manager of its swarm. If the manager does not start again, stops the
-/// node and calls `retry_start`.
+/// node and calls `retry_start`. `listen` and `advertise` are new addresses; an empty one means no change.
 ///
 /// # Errors
 /// If this node is not a manager, if the managers still have a quorum, or if the state on disk
@@ -68,7 +59,8 @@ pub(crate) struct SoleManager {
 pub(super) async fn force_new_cluster(
     files: &SwarmFiles,
     shared: &Arc<SharedState>,
-    change: &AddressChange,
+    listen: &str,
+    advertise: &str,
     retry_start: impl FnOnce(),
 ) -> anyhow::Result<SoleManager> {
     wait_for_quorum_loss(files, shared).await?;
@@ -78,7 +70,7 @@ pub(super) async fn force_new_cluster(
         bail!("force a new cluster: this node has just left its swarm")
     };
     active.cancel_join = CancellationToken::new();
-    let swarm = settings_after_move(&active.swarm, change)?;
+    let swarm = settings_after_move(&active.swarm, listen, advertise)?;
     let config = manager::config(files, &swarm, &active.identity)?;
     if let Some(manager) = &active.manager
         && manager.has_trust_mismatch().await
@@ -242,16 +234,16 @@ fn other_managers(manager: &Manager, own: NodeId) -> Vec<String> {
 }
 
 /// Returns the `swarm.json` settings for this manager, with the address change applied.
-fn settings_after_move(swarm: &SwarmFile, change: &AddressChange) -> anyhow::Result<SwarmFile> {
-    let listen: SocketAddr = match change.listen.as_str() {
-        "" => listen_address(swarm)?,
+fn settings_after_move(swarm: &SwarmFile, new_listen: &str, new_advertise: &str) -> anyhow::Result<SwarmFile> {
+    let listen: SocketAddr = match new_listen {
+        "" => address::listen(&swarm.listen)?,
         asked => address::listen(asked)?,
     };
-    let advertise = match change.advertise.as_str() {
-        "" if change.listen.is_empty() && swarm.manager => swarm.advertise.clone(),
+    let advertise = match new_advertise {
+        "" if new_listen.is_empty() && swarm.manager => swarm.advertise.clone(),
         // After a manager has archived its state, `swarm.json` describes it as a worker. A
         // worker's stored address has no port.
-        "" if change.listen.is_empty() => {
+        "" if new_listen.is_empty() => {
             let manager = swarm.managers.first().cloned().unwrap_or_default();
             advertised_for(
                 &NodeAddresses { listen, advertise: address::host(&swarm.advertise), data_path: swarm.data_path },

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::autolock;
 use super::files::SwarmFiles;
-use super::manager::{self, advertised_for, listen_address, merge_managers, worker_settings};
+use super::manager::{self, advertised_for, merge_managers, worker_settings};
 use super::state::{Active, MembershipState, NOT_A_MANAGER, SharedState};
 use crate::address::{self, NodeAddresses};
 use crate::data_dir::SwarmFile;
@@ -91,7 +91,7 @@ async fn manager_settings(
         }
         _ => bail!("become a manager: this node has just left the swarm"),
     };
-    let listen = listen_address(&swarm)?;
+    let listen = address::listen(&swarm.listen)?;
     // If this node was a manager before, its own address is still in the agent's list of
     // managers. Remove this address.
     let own = address::local_agent_address(listen).to_string();

@@ -11,7 +11,7 @@ use skep_proto::model::NodeRole;
 use super::files::SwarmFiles;
 use super::join;
 use super::machine::{Machine, MembershipConfig};
-use super::manager::{self, listen_address, merge_managers, worker_settings};
+use super::manager::{self, merge_managers, worker_settings};
 use super::state::{LockedManager, MembershipState};
 use crate::address::{self, candidates};
 use crate::data_dir::{self, SwarmFile};
@@ -41,8 +41,17 @@ pub(super) async fn start_node(machine: &Machine) -> anyhow::Result<MembershipSt
         true => Some(manager::open(files, &swarm, &identity).await?),
         false => None,
     };
-    let (identity, manager) = manager::renew_at_start(&files.vault, manager, identity).await?;
-    machine.activate(swarm, identity, manager).await.map(MembershipState::Active)
+    let renewed = match &manager {
+        Some(manager) => manager::renew_if_expiring(&files.vault, manager, identity),
+        None => Ok(identity),
+    };
+    match renewed {
+        Ok(identity) => machine.activate(swarm, identity, manager, None).await.map(MembershipState::Active),
+        Err(error) => {
+            manager::stop_manager(manager).await;
+            Err(error)
+        }
+    }
 }
 
 /// Returns the address of this manager, if another machine serves it there. This machine then has a
@@ -102,6 +111,6 @@ fn with_new_addresses(machine: &Machine, swarm: SwarmFile) -> anyhow::Result<Swa
 
 fn advertised_address(config: &MembershipConfig, swarm: &SwarmFile) -> anyhow::Result<String> {
     let Some(asked) = &config.advertise else { return Ok(swarm.advertise.clone()) };
-    let address = address::advertise(asked, listen_address(swarm)?, &candidates()?)?;
+    let address = address::advertise(asked, address::listen(&swarm.listen)?, &candidates()?)?;
     Ok(if swarm.manager { address.to_string() } else { address.ip().to_string() })
 }

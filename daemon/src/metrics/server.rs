@@ -18,7 +18,6 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use skep_proto::sys::essential;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::{calls, node};
@@ -41,25 +40,23 @@ pub(crate) async fn serve(
     membership: Arc<Membership>,
     api_certificate: Option<PathBuf>,
     stop: CancellationToken,
-) -> anyhow::Result<JoinHandle<()>> {
+) -> anyhow::Result<()> {
     let listener = TcpListener::bind(address).await.with_context(|| format!("serve metrics at {address}"))?;
     calls::enable();
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    Ok(tokio::spawn(essential("the metrics page", async move {
+    let accepting = essential("the metrics page", async move {
         loop {
             let permit = Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
-            let accepted = tokio::select! {
-                accepted = listener.accept() => accepted,
-                () = stop.cancelled() => return,
-            };
-            let Ok((stream, _)) = delay_after_error(accepted).await else { continue };
+            let Ok((stream, _)) = delay_after_error(listener.accept().await).await else { continue };
             let (membership, api_certificate) = (Arc::clone(&membership), api_certificate.clone());
             tokio::spawn(async move {
                 answer(stream, membership, api_certificate).await;
                 drop(permit);
             });
         }
-    })))
+    });
+    tokio::spawn(stop.run_until_cancelled_owned(accepting));
+    Ok(())
 }
 
 async fn answer(stream: TcpStream, membership: Arc<Membership>, api_certificate: Option<PathBuf>) {

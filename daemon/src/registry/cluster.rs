@@ -1,12 +1,12 @@
 //! Calls the leader about the images of the cluster, in the name of a client.
 
-use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
-use std::task::{Context, Poll};
+use std::sync::Arc;
 
 use futures_util::TryStreamExt;
-use http::{HeaderMap, Request, Response};
+use http::{HeaderMap, Request};
+use skep_api::link::ApiLink;
 use skep_image::Digest;
 use skep_image::blobs::BlobStore;
 use skep_proto::model::rights::{PEER_HEADER, USER_HEADER};
@@ -15,7 +15,6 @@ use skep_proto::pb::cluster_images_client::ClusterImagesClient;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::gate::{Gate, ResponseFuture};
 use crate::grpc::local::LocalService;
 
 /// The headers that say for whom a call is made.
@@ -26,8 +25,8 @@ const CALLER_HEADERS: [&str; 3] = ["authorization", USER_HEADER, PEER_HEADER];
 pub(crate) struct ClusterRegistry {
     pub(super) node: Vec<u8>,
     pub(super) blobs: BlobStore,
-    gate: Gate,
-    caller: HeaderMap,
+    /// Passes calls to the manager, with the headers of the client.
+    pub(crate) link: ApiLink,
 }
 
 impl ClusterRegistry {
@@ -35,12 +34,16 @@ impl ClusterRegistry {
     pub(crate) async fn open(local: &LocalService, headers: &HeaderMap) -> Option<Self> {
         let (node, gate) = local.membership.manager_gate().await?;
         let caller = headers.iter().filter(|(name, _)| CALLER_HEADERS.contains(&name.as_str()));
-        let caller = caller.map(|(name, value)| (name.clone(), value.clone())).collect();
-        Some(Self { node: node.to_bytes(), blobs: local.runtime.images().cluster_blobs(), gate, caller })
+        let caller: HeaderMap = caller.map(|(name, value)| (name.clone(), value.clone())).collect();
+        let link = ApiLink::Inside(Arc::new(move |mut request: Request<Body>| {
+            request.headers_mut().extend(caller.clone());
+            gate.call(request)
+        }));
+        Some(Self { node: node.to_bytes(), blobs: local.runtime.images().cluster_blobs(), link })
     }
 
-    pub(super) fn client(&self) -> ClusterImagesClient<Self> {
-        ClusterImagesClient::new(self.clone())
+    pub(super) fn client(&self) -> ClusterImagesClient<ApiLink> {
+        ClusterImagesClient::new(self.link.clone())
     }
 
     /// Fails if the client may not use a repository. No tag has the name `-`, so the answer is empty.
@@ -79,20 +82,5 @@ impl ClusterRegistry {
     pub(super) async fn selected(&self, wanted: pb::ImageSelector) -> Result<Vec<pb::ImageContent>, Status> {
         let entries = self.client().list_cluster_images(wanted).await?.into_inner();
         entries.map_ok(|entry| entry.image.unwrap_or_default()).try_collect().await
-    }
-}
-
-impl tower::Service<Request<Body>> for ClusterRegistry {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = ResponseFuture;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
-        request.headers_mut().extend(self.caller.clone());
-        self.gate.call(request)
     }
 }

@@ -23,6 +23,7 @@ use super::archive::saved_at;
 use super::source::{SavedSwarm, images};
 use super::volumes::VolumeRescue;
 use super::{POLL_EVERY, RestoreEvents, ago, listing, services};
+use crate::grpc::Reply;
 use crate::grpc::local::LocalService;
 use crate::grpc::status::membership_status;
 use crate::grpc::swarm::restore_options;
@@ -49,10 +50,7 @@ struct SwarmRestore {
 impl Rescue for LocalService {
     type RestoreSwarmStream = ReceiverStream<Result<pb::RestoreSwarmEvent, Status>>;
 
-    async fn restore_swarm(
-        &self,
-        request: Request<pb::RestoreSwarmRequest>,
-    ) -> Result<Response<Self::RestoreSwarmStream>, Status> {
+    async fn restore_swarm(&self, request: Request<pb::RestoreSwarmRequest>) -> Reply<Self::RestoreSwarmStream> {
         let request = request.into_inner();
         let options = restore_options(&request.options.clone().unwrap_or_default())?;
         let (client, events) = mpsc::channel(EVENTS_MAX);
@@ -66,10 +64,7 @@ impl Rescue for LocalService {
         Ok(Response::new(ReceiverStream::new(events)))
     }
 
-    async fn list_moments(
-        &self,
-        request: Request<pb::RestoreSwarmRequest>,
-    ) -> Result<Response<pb::VolumeSnapshots>, Status> {
+    async fn list_moments(&self, request: Request<pb::RestoreSwarmRequest>) -> Reply<pb::VolumeSnapshots> {
         let request = request.into_inner();
         let action = format!("list the backups in {}", request.location);
         listing::moments(request).await.context(action).map(Response::new).map_err(|error| membership_status(&error))
@@ -82,7 +77,7 @@ impl SwarmRestore {
         let saved = SavedSwarm::find(request).await.with_context(|| format!("restore from {}", request.location))?;
         let image_gaps = self.restore_state(&saved).await?;
         let stopped = "continue the restore: the manager has stopped; see `skep info`";
-        let store = self.store().await.context(stopped)?;
+        let store = local.membership.store().await.context(stopped)?;
         let (node, _) = local.membership.manager_gate().await.context(stopped)?;
         let manager = ClusterRegistry::open(local, &http::HeaderMap::new()).await.context(stopped)?;
         let target = self.own_target(&store.read(), &saved)?;
@@ -120,14 +115,10 @@ impl SwarmRestore {
         }
     }
 
-    async fn store(&self) -> Option<Store> {
-        self.local.membership.read_manager(|manager| manager.store().clone()).await
-    }
-
     /// Brings the images and the state to this machine, unless it has them. Returns the gaps in the images.
     async fn restore_state(&self, saved: &SavedSwarm) -> anyhow::Result<BTreeSet<String>> {
         let blobs = self.local.runtime.images().cluster_blobs();
-        if let Some(store) = self.store().await {
+        if let Some(store) = self.local.membership.store().await {
             self.own_target(&store.read(), saved)?;
             ensure!(
                 self.request.reach.is_empty() || store.read().trial_reach() == Some(self.request.reach.as_slice()),

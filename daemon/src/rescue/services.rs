@@ -66,7 +66,7 @@ pub(super) async fn wait(
         let mut before = std::mem::take(&mut running);
         for (name, is_held) in &services {
             let request = pb::WatchServiceRequest { r#ref: name.clone(), until_removed: false };
-            let mut watch = ControlClient::new(manager.clone()).watch_service(request).await?.into_inner();
+            let mut watch = ControlClient::new(manager.link.clone()).watch_service(request).await?.into_inner();
             let progress = watch.message().await?.ok_or_else(|| Status::unavailable("the manager is stopping"))?;
             let standing = standing(&progress, *is_held);
             is_stuck |= standing == Standing::Stuck;

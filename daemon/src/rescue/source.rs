@@ -47,6 +47,19 @@ pub(super) struct SavedSwarm {
 }
 
 impl SavedSwarm {
+    /// Returns `None` if the list has no state.
+    fn new(
+        target: pb::BackupTarget,
+        storage: Arc<dyn Storage>,
+        repository: Repository,
+        list: skep_backup::SnapshotList,
+        volumes: Vec<String>,
+    ) -> Option<Self> {
+        let states = Some(archive::newest_first(list.snapshots)).filter(|states| !states.is_empty())?;
+        let has_damaged_state = !list.damaged.is_empty();
+        Some(Self { target, states, storage, repository, volumes, has_damaged_state, later_state: None })
+    }
+
     /// Returns the only swarm that fits the request.
     pub(super) async fn find(request: &pb::RestoreSwarmRequest) -> anyhow::Result<Self> {
         let mut found = Self::all(request).await?;
@@ -105,21 +118,9 @@ impl SavedSwarm {
                 opened => opened?,
             };
             let list = repository.snapshots().await?;
-            let states = archive::newest_first(list.snapshots);
             let folder = target.repository_path("");
             let volumes = paths.iter().filter_map(|path| Some(path.strip_prefix(&folder)?.to_owned())).collect();
-            let has_damaged_state = !list.damaged.is_empty();
-            if !states.is_empty() {
-                found.push(Self {
-                    target,
-                    states,
-                    storage: Arc::clone(&storage),
-                    repository,
-                    volumes,
-                    has_damaged_state,
-                    later_state: None,
-                });
-            }
+            found.extend(Self::new(target, Arc::clone(&storage), repository, list, volumes));
         }
         ensure!(!found.is_empty(), "{refusal}");
         Ok(found)
@@ -131,17 +132,7 @@ impl SavedSwarm {
         let path = target.state_path();
         let repository = Repository::new(Arc::clone(&storage), &path, repository_key(target, &path).await.ok()?);
         let list = timeout(OTHER_TARGET_TIME_MAX, repository.snapshots()).await.ok()?.ok()?;
-        let states = Some(archive::newest_first(list.snapshots)).filter(|states| !states.is_empty())?;
-        let has_damaged_state = !list.damaged.is_empty();
-        Some(Self {
-            target: target.clone(),
-            states,
-            storage,
-            repository,
-            volumes: Vec::new(),
-            has_damaged_state,
-            later_state: None,
-        })
+        Self::new(target.clone(), storage, repository, list, Vec::new())
     }
 
     /// Returns the other buckets and folders of a state.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_api::link::ApiLink;
 use skep_manager::backups::{RestoredSwarm, is_time_notice, snapshots_of_job, utc_time};
 use skep_manager::store::Store;
 use skep_proto::model::{Availability, NodeId, NodeRole};
@@ -94,8 +95,8 @@ impl VolumeRescue<'_> {
         all
     }
 
-    fn client(&self) -> BackupsClient<ClusterRegistry> {
-        BackupsClient::new(self.manager.clone())
+    fn client(&self) -> BackupsClient<ApiLink> {
+        BackupsClient::new(self.manager.link.clone())
     }
 
     async fn list(&self, volume: &pb::VolumeBackup, target: &str) -> Result<pb::VolumeSnapshots, Status> {

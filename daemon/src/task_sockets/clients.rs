@@ -16,7 +16,6 @@ use skep_proto::model::rights::TASK_HEADER;
 use skep_proto::pb::{control_server, rights_server, volumes_server};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
@@ -27,7 +26,7 @@ use crate::deadline::with_deadline;
 use crate::gate::{ResponseFuture, is_call_of, refuse};
 use crate::grpc::authority::AnyAuthority;
 use crate::grpc::public::{PublicApi, StandardServices};
-use crate::socket::{delay_after_error, speaks_http2};
+use crate::socket::{serve_clients, speaks_http2};
 
 /// Maximum number of connections of one task. Further connections wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 128;
@@ -51,17 +50,7 @@ pub(super) struct TaskClients {
 impl TaskClients {
     /// Serves clients. Dropping the future ends their connections.
     pub(super) async fn accept(self, listener: UnixListener) {
-        let mut connections = JoinSet::new();
-        loop {
-            tokio::select! {
-                Some(_) = connections.join_next() => {}
-                accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
-                    if let Ok((stream, _)) = delay_after_error(accepted).await {
-                        connections.spawn(self.clone().serve(stream));
-                    }
-                }
-            }
-        }
+        serve_clients(listener, CONNECTIONS_MAX, move |stream| self.clone().serve(stream)).await;
     }
 
     /// Serves one connection until the channel to the leader changes. So no call waits for a

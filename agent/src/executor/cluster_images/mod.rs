@@ -20,7 +20,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use skep_image::blobs::PartsError;
-use skep_image::registry::{RegistryError, SearchError};
+use skep_image::registry::SearchError;
 use skep_image::{ImageError, ImageStore, InvalidDigest};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tonic::Status;
@@ -66,8 +66,6 @@ pub enum ExchangeError {
     Image(#[from] ImageError),
     #[error(transparent)]
     Search(#[from] SearchError),
-    #[error(transparent)]
-    Registry(#[from] Box<RegistryError>),
     #[error(transparent)]
     Parts(#[from] PartsError),
     #[error(transparent)]

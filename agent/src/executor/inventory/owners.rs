@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 
 use super::Inventory;
 use crate::executor::template::expand;
-use crate::order::{FaultKind, TaskOrder};
+use crate::order::TaskOrder;
 use crate::sys::ExecError;
 
 /// The owner and the mode of a new volume.
@@ -61,11 +61,10 @@ impl Inventory {
             let request = NewVolume { name, driver: options.driver.clone(), labels, ..NewVolume::default() };
             let volumes = self.0.containers.volumes().clone();
             let created = spawn_blocking(move || create(&volumes, request, owner)).await;
-            created.map_err(io::Error::other).and_then(|result| result).map_err(|error| ExecError {
-                action: "create a volume",
-                kind: FaultKind::Node,
-                source: error.into(),
-            })?;
+            created
+                .map_err(io::Error::other)
+                .flatten()
+                .map_err(|error| ExecError::of_node("create a volume", error))?;
         }
         Ok(())
     }

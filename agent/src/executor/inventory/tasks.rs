@@ -19,7 +19,7 @@ use super::admission::{refusal, required};
 use super::scratch::{WriterHistory, WriterPhase};
 use super::source::{MountTable, Sighting, Source};
 use crate::executor::template::expand;
-use crate::order::{FaultKind, TaskOrder};
+use crate::order::TaskOrder;
 use crate::sys::ExecError;
 
 /// Time for which the stop of a task waits for a look at its data. After that, it goes on without.
@@ -222,7 +222,7 @@ impl Inventory {
             let mark = seen.get(source).map(|seen| self.0.tasks.lock().with_scratch(seen.mark));
             if let Some(reason) = refusal(&required, &bindings.stale, &data.service, mark) {
                 self.check_now();
-                return Err(ExecError { action: "check the data", kind: FaultKind::Node, source: reason.into() });
+                return Err(ExecError::of_node("check the data", reason));
             }
         }
         Ok(seen)

@@ -38,15 +38,13 @@ use tokio::task::spawn_blocking;
 
 use super::RuntimeExecutor;
 use crate::executor::container::{container_id, spec, task_id};
-use crate::order::{DATA_REFUSED, FaultKind, TaskOrder};
+use crate::order::{DATA_REFUSED, TaskOrder};
 use crate::run::clock::wall;
 use crate::sys::{ExecError, Executor};
 use crate::task_container::LABEL_PREFIX;
 
 /// A task fails after this many preparations during which other tasks have taken its volumes.
 const PREPARATIONS_MAX: usize = 4;
-
-const ACTION: &str = "take over the volumes of the image";
 
 /// The tasks whose image has volumes, from their preparation until their program runs.
 #[derive(Clone, Debug, Default)]
@@ -237,7 +235,7 @@ fn is_left(volume: &Volume) -> bool {
 }
 
 fn failure(source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> ExecError {
-    ExecError { action: ACTION, kind: FaultKind::Node, source: source.into() }
+    ExecError::of_node("take over the volumes of the image", source)
 }
 
 impl RuntimeExecutor {
@@ -396,7 +394,7 @@ impl RuntimeExecutor {
             };
             for mount in lost.iter().filter_map(mount).collect::<Vec<_>>() {
                 lost.retain(|volume| volume.name != mount.name);
-                let Ok(spec) = spec(order, &self.hostname()) else { continue };
+                let Ok(spec) = spec(order, &self.hostname) else { continue };
                 self.keep_earlier(order.task, &ContainerConfig { spec, ..ContainerConfig::default() }, mount).await;
             }
         }

@@ -11,7 +11,7 @@ use super::RuntimeExecutor;
 use crate::executor::cluster_images::ExchangeError;
 use crate::executor::container::pinned_or_own;
 use crate::executor::image_copy::CopyError;
-use crate::order::{FaultKind, TaskOrder};
+use crate::order::TaskOrder;
 use crate::sys::ExecError;
 
 impl RuntimeExecutor {
@@ -27,11 +27,7 @@ impl RuntimeExecutor {
             if let Err(error) = self.registries.resolve(&name, credentials.as_ref()).await {
                 let source =
                     if error.needs_login() { UnprovenImage::Login(error) } else { UnprovenImage::Registry(error) };
-                return Err(ExecError {
-                    action: "check the right to an image",
-                    kind: FaultKind::Task,
-                    source: Box::new(source),
-                });
+                return Err(ExecError::of_task("check the right to an image", source));
             }
             self.proven_images.lock().insert(key);
         }
@@ -55,20 +51,14 @@ impl RuntimeExecutor {
             Err(error) if may_be_in_registry(container, &error) => {
                 tracing::debug!(task.id = %task, %error, "the cluster has not sent the image; asking its registry");
             }
-            Err(error) => {
-                return Err(ExecError {
-                    action: "get the image from the cluster",
-                    kind: FaultKind::Node,
-                    source: Box::new(error),
-                });
-            }
+            Err(error) => return Err(ExecError::of_node("get the image from the cluster", error)),
         }
         let Some(name) = image_to_pull(container, has_name) else { return Ok(()) };
         if images.contains(&container.image_digest) {
             return Ok(());
         }
-        let failed = |kind, source| ExecError { action: "pull the image", kind, source };
-        let name = name.map_err(|error| failed(FaultKind::Task, Box::new(error)))?;
+        let action = "pull the image";
+        let name = name.map_err(|error| ExecError::of_task(action, error))?;
         tracing::info!(task.id = %task, image = %name, "this node has no such image; pulling it");
         match self.pull_or_copy(task, name).await {
             Ok(()) => Ok(()),
@@ -77,7 +67,7 @@ impl RuntimeExecutor {
                 tracing::warn!(task.id = %task, %error, "the image cannot be pulled; using the local one with the same name");
                 Ok(())
             }
-            Err(error) => Err(failed(FaultKind::Node, Box::new(error))),
+            Err(error) => Err(ExecError::of_node(action, error)),
         }
     }
 
@@ -121,7 +111,7 @@ impl RuntimeExecutor {
             let request = PullRequest { name: name.clone(), platform: None, credentials };
             self.registries.pull_with_node_login(request, CredentialStore::of_node())
         };
-        if !manager.has_session() && pull(None).finish().await.is_ok() {
+        if manager.current_channel().is_none() && pull(None).finish().await.is_ok() {
             return Ok(());
         }
         let credentials = manager.login(task, name.registry()).await;

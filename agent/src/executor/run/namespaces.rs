@@ -7,28 +7,15 @@ use skep_runtime::ContainerId;
 use skep_runtime::container::{NamespaceMode, Namespaces, NetworkMode};
 
 use super::RuntimeExecutor;
-use crate::order::FaultKind;
 use crate::sys::ExecError;
-
-/// The container whose namespace a task needs is missing or stopped.
-#[derive(Debug, thiserror::Error)]
-#[error("share the {kind} namespace of container {name}: {problem}")]
-struct UnusableContainer {
-    kind: &'static str,
-    name: String,
-    problem: &'static str,
-}
 
 impl RuntimeExecutor {
     /// Sets the namespaces that the task shares with other containers. If such a container cannot
     /// be used, the error is a node fault. The reason is that the container may be running on
     /// another node, where the task could succeed.
     pub(super) fn share_namespaces(&self, task: &TaskSpec, namespaces: &mut Namespaces) -> Result<(), ExecError> {
-        share(task, namespaces, |name| self.containers.get(name).ok()).map_err(|error| ExecError {
-            action: "create the container",
-            kind: FaultKind::Node,
-            source: Box::new(error),
-        })
+        share(task, namespaces, |name| self.containers.get(name).ok())
+            .map_err(|error| ExecError::of_node("create the container", error))
     }
 }
 
@@ -36,9 +23,10 @@ fn share(
     task: &TaskSpec,
     namespaces: &mut Namespaces,
     find: impl Fn(&str) -> Option<ContainerDetails>,
-) -> Result<(), UnusableContainer> {
-    let id = |kind: &'static str, name: &str| {
-        running_id(name, find(name)).map_err(|problem| UnusableContainer { kind, name: name.to_owned(), problem })
+) -> Result<(), String> {
+    let id = |kind: &str, name: &str| {
+        running_id(name, find(name))
+            .map_err(|problem| format!("share the {kind} namespace of container {name}: {problem}"))
     };
     let privileges = &task.container.privileges;
     if !privileges.pid_container.is_empty() {
@@ -77,7 +65,7 @@ mod tests {
         let (mut task, mut namespaces) = (TaskSpec { networks, ..TaskSpec::default() }, Namespaces::default());
         (task.container.privileges.pid_container, task.container.privileges.ipc_container) = (name.into(), name.into());
         let found = ContainerDetails { id: "db12".into(), name: "vpn".into(), state, ..Default::default() };
-        share(&task, &mut namespaces, |_| Some(found.clone())).map_err(|error| error.to_string())?;
+        share(&task, &mut namespaces, |_| Some(found.clone()))?;
         Ok(namespaces)
     }
 

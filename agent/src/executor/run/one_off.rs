@@ -133,20 +133,19 @@ impl RuntimeExecutor {
             template: Arc::new(message.template.unwrap_or_default().try_into()?),
         };
         let resources = self.resources_of(order.task);
-        let hostname = self.hostname();
         self.fetch_image(&order).await?;
-        sources::check_respond(&order, &hostname).await?;
-        self.inventory.admit(&order, &hostname).await?;
+        sources::check_respond(&order, &self.hostname).await?;
+        self.inventory.admit(&order, &self.hostname).await?;
         self.inventory.before_start(order.task).await?;
 
-        let mut config = ContainerConfig { spec: spec(&order, &hostname)?, ..ContainerConfig::default() };
+        let mut config = ContainerConfig { spec: spec(&order, &self.hostname)?, ..ContainerConfig::default() };
         config.spec.name = format!("{}.run.{}", order.template.service_name, order.task);
         // The task labels stay until they have found the kept volumes of the slot.
         config.spec.labels.retain(|key, _| key.starts_with(LABEL_PREFIX));
         config.spec.labels.insert(ONE_OFF_LABEL.to_owned(), order.task.to_string());
         self.pin_image(&order, &mut config.spec);
         self.connect_one_off(&order, &mut config).await?;
-        self.supervisor.configure(&mut config, &order, &hostname)?;
+        self.supervisor.configure(&mut config, &order, &self.hostname)?;
         self.add_kept_volumes(&order, &mut config).await?;
         self.share_namespaces(&order.template.spec, &mut config.spec.namespaces)?;
         config.spec.labels.retain(|key, _| key == ONE_OFF_LABEL);

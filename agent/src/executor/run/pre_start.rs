@@ -22,7 +22,7 @@ use crate::executor::container::STEPS_LABEL;
 use crate::executor::container::container_id;
 use crate::executor::supervisor::with_output;
 use crate::executor::template::expand;
-use crate::order::{FaultKind, TaskOrder};
+use crate::order::TaskOrder;
 use crate::sys::ExecError;
 use crate::task_container::existing_or_first;
 
@@ -143,8 +143,8 @@ impl RuntimeExecutor {
         }
         for number in 1..=count {
             if let Err(why) = self.run_step(&self.step_id(task, number)).await {
-                let source = format!("pre-start step {number} failed: {why}").into();
-                return Err(ExecError { action: "run the pre-start steps", kind: FaultKind::Task, source });
+                let source = format!("pre-start step {number} failed: {why}");
+                return Err(ExecError::of_task("run the pre-start steps", source));
             }
         }
         Ok(())

@@ -7,7 +7,7 @@ use skep_proto::model::MountKind;
 use skep_runtime::disk::{RESPONSE_TIME_MAX, check_responds};
 
 use crate::executor::template::expand;
-use crate::order::{FaultKind, TaskOrder};
+use crate::order::TaskOrder;
 use crate::sys::ExecError;
 
 /// Returns an error if the source of a bind mount is on a filesystem that hangs.
@@ -17,7 +17,7 @@ pub(super) async fn check_respond(order: &TaskOrder, hostname: &str) -> Result<(
     for source in binds.filter_map(|mount| expand(&mount.source, order, hostname).ok()) {
         let checked = tokio::task::spawn_blocking(move || check_responds(Path::new(&source), RESPONSE_TIME_MAX)).await;
         if let Ok(Err(error)) = checked {
-            return Err(ExecError { action: "prepare the mounts", kind: FaultKind::Node, source: Box::new(error) });
+            return Err(ExecError::of_node("prepare the mounts", error));
         }
     }
     Ok(())

@@ -37,13 +37,13 @@ impl RuntimeExecutor {
     /// Lets the history read the logs of a task's containers, and these kept logs.
     pub(super) fn follow_logs(&self, order: &TaskOrder, mut containers: Vec<ContainerId>) {
         containers.extend(self.steps(order.task).into_iter().chain([container_id(&self.runtime, order.task)]));
-        self.history.iter().for_each(|history| history::follow(history, &self.runtime, order, &containers));
+        history::follow(&self.history, &self.runtime, order, &containers);
     }
 
     /// Lets the history secure a log that is about to be removed.
     pub(super) async fn hold_log(&self, id: &ContainerId) {
-        if let Some(history) = self.history.clone().filter(|history| history.follows(id.as_str())) {
-            let id = id.clone();
+        if self.history.follows(id.as_str()) {
+            let (history, id) = (self.history.clone(), id.clone());
             let holding = tokio::task::spawn_blocking(move || history.hold(id.as_str()));
             drop(tokio::time::timeout(history::HOLD_TIME_MAX, holding).await);
         }

@@ -1,10 +1,9 @@
 //! Calls the other services in the name of a client.
 
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use http::{HeaderMap, Request, Response};
+use http::{HeaderMap, Request};
+use skep_api::link::ApiLink;
 use skep_proto::pb::control_client::ControlClient;
 use tonic::body::Body;
 
@@ -35,22 +34,15 @@ impl CallerChannel {
     }
 
     /// Returns a client that accepts large replies. A plan has two specs of each service.
-    pub(super) fn control(&self) -> ControlClient<Self> {
-        ControlClient::new(self.clone()).max_decoding_message_size(usize::MAX)
-    }
-}
-
-impl tower::Service<Request<Body>> for CallerChannel {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = ResponseFuture;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
+    pub(super) fn control(&self) -> ControlClient<ApiLink> {
+        ControlClient::new(self.link()).max_decoding_message_size(usize::MAX)
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
-        request.headers_mut().extend(self.metadata.clone());
-        (self.inner)(request)
+    pub(super) fn link(&self) -> ApiLink {
+        let Self { inner, metadata } = self.clone();
+        ApiLink::Inside(Arc::new(move |mut request: Request<Body>| {
+            request.headers_mut().extend(metadata.clone());
+            inner(request)
+        }))
     }
 }

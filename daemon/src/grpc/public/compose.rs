@@ -140,7 +140,7 @@ async fn resolve_images(
         let asked = spec.image_volumes_request();
         let (credentials, asks_registry) = (login(&asked.reference).map(credentials), !request.no_resolve_image);
         let asked = pb::ListImageVolumesRequest { credentials, asks_registry, ..asked };
-        let reply = pb::local_client::LocalClient::new(channel.clone()).list_image_volumes(asked).await;
+        let reply = pb::local_client::LocalClient::new(channel.link()).list_image_volumes(asked).await;
         (spec, reply.map(tonic::Response::into_inner).unwrap_or_default())
     });
     let mut unmounted = Vec::new();

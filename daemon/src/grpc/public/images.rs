@@ -1,7 +1,7 @@
 //! Resolves image names to digests for gRPC clients, as the command line does for itself. With a
 //! digest, all tasks run the same content, and the nodes can copy a local image from each other.
 
-use bytes::Bytes;
+use http::Request;
 use http_body_util::Full;
 use prost::Message;
 use skep_image::parse_reference;
@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::caller::{CallerChannel, InnerServices};
-use super::replies::{first_message, map_messages, put_message, read_request};
+use super::replies::{encoded, first_message, map_messages, read_request};
 use crate::gate::ResponseFuture;
 
 pub(super) const CREATE_SERVICE: &str = "/skep.v1.Control/CreateService";
@@ -36,32 +36,22 @@ const MOUNTS_AND_STEPS: [u32; 2] = [17, 180];
 const WARNINGS_OF_REPLY: u32 = 2;
 
 /// Passes a call of CreateService or UpdateService on. Pins its images first, if the spec needs that.
-pub(super) fn call_with_digest(inner: InnerServices, request: http::Request<Body>) -> ResponseFuture {
-    Box::pin(async move {
-        let (mut head, body) = request.into_parts();
-        let body = match read_request(body).await {
-            Ok(body) => body,
-            Err(status) => return Ok(status.into_http()),
-        };
-        let (message, is_new) = (first_message(&body).unwrap_or_default(), head.uri.path() == CREATE_SERVICE);
-        let images = match needs_digest(message, is_new) {
-            Some(true) => PinnedImages::All,
-            _ if has_unpinned_images(message, is_new) == Some(true) => PinnedImages::Others,
-            _ => return inner(http::Request::from_parts(head, Body::new(Full::new(body)))).await,
-        };
-        head.headers.remove(http::header::CONTENT_LENGTH);
-        let channel = CallerChannel::new(inner.clone(), head.headers.clone());
-        let (body, warnings) = match Box::pin(pinned(&channel, message, is_new, images)).await {
-            Ok(pinned) => pinned,
-            Err(status) => return Ok(status.into_http()),
-        };
-        let response = inner(http::Request::from_parts(head, Body::new(Full::new(body))));
-        let warned = map_messages(response, move |reply, out| {
-            out.extend(reply);
-            prost::encoding::string::encode_repeated(WARNINGS_OF_REPLY, &warnings, out);
-        });
-        warned.await
-    })
+pub(super) async fn call_with_digest(inner: InnerServices, request: Request<Body>) -> Result<ResponseFuture, Status> {
+    let (mut head, body) = request.into_parts();
+    let body = read_request(body).await?;
+    let (message, is_new) = (first_message(&body).unwrap_or_default(), head.uri.path() == CREATE_SERVICE);
+    let images = match needs_digest(message, is_new) {
+        Some(true) => PinnedImages::All,
+        _ if has_unpinned_images(message, is_new) == Some(true) => PinnedImages::Others,
+        _ => return Ok(inner(Request::from_parts(head, Body::new(Full::new(body))))),
+    };
+    head.headers.remove(http::header::CONTENT_LENGTH);
+    let channel = CallerChannel::new(inner.clone(), head.headers.clone());
+    let (body, warnings) = Box::pin(pinned(&channel, message, is_new, images)).await?;
+    Ok(map_messages(inner(Request::from_parts(head, body)), move |reply, out| {
+        out.extend(reply);
+        prost::encoding::string::encode_repeated(WARNINGS_OF_REPLY, &warnings, out);
+    }))
 }
 
 /// Returns whether a mount or a pre-start step names an image without a digest.
@@ -95,24 +85,22 @@ async fn pinned(
     message: &[u8],
     is_new: bool,
     images: PinnedImages,
-) -> Result<(Bytes, Vec<String>), Status> {
+) -> Result<(Body, Vec<String>), Status> {
     let malformed = |error: prost::DecodeError| Status::invalid_argument(error.to_string());
     let mut warnings = Vec::new();
-    let message = if is_new {
+    let body = if is_new {
         let mut request = pb::CreateServiceRequest::decode(message).map_err(malformed)?;
         warnings = pin(channel, request.spec.get_or_insert_default(), images, request.registry_login.as_ref()).await?;
-        request.encode_to_vec()
+        encoded(&request)
     } else {
         let mut request = pb::UpdateServiceRequest::decode(message).map_err(malformed)?;
         let spec = request.spec.get_or_insert_default();
         if images == PinnedImages::All || has_other_images(channel, &request.r#ref, spec).await? {
             warnings = pin(channel, spec, images, request.registry_login.as_ref()).await?;
         }
-        request.encode_to_vec()
+        encoded(&request)
     };
-    let mut body = Vec::new();
-    put_message(&mut body, |body| body.extend(message));
-    Ok((body.into(), warnings))
+    Ok((body, warnings))
 }
 
 /// Returns whether an update changes the images of mounts or steps. A new digest would replace the tasks.
@@ -129,7 +117,6 @@ async fn pin(
     images: PinnedImages,
     login: Option<&pb::RegistryLogin>,
 ) -> Result<Vec<String>, Status> {
-    let registry = |image: &str| parse_reference(image).ok().map(|name| name.registry().to_owned());
     let own = container(spec).and_then(|container| registry(&container.image));
     let pinning = pin_images(vec![(spec, images)], |mut asked| {
         asked.credentials = login.filter(|_| registry(&asked.reference) == own).map(credentials);
@@ -139,11 +126,15 @@ async fn pin(
     pinning.await
 }
 
+pub(super) fn registry(image: &str) -> Option<String> {
+    Some(parse_reference(image).ok()?.registry().to_owned())
+}
+
 pub(super) fn container(spec: &pb::ServiceSpec) -> Option<&pb::ContainerSpec> {
     spec.task.as_ref()?.container.as_ref()
 }
 
-pub(super) fn credentials(login: &pb::RegistryLogin) -> pb::RegistryCredentials {
+pub(crate) fn credentials(login: &pb::RegistryLogin) -> pb::RegistryCredentials {
     let pb::RegistryLogin { username, password, identity_token } = login.clone();
     pb::RegistryCredentials { username, password, identity_token }
 }
@@ -153,5 +144,5 @@ pub(super) async fn resolve(
     channel: CallerChannel,
     lookup: pb::ResolveImageRequest,
 ) -> Result<pb::ResolveImageReply, Status> {
-    Ok(LocalClient::new(channel).resolve_image(lookup).await?.into_inner())
+    Ok(LocalClient::new(channel.link()).resolve_image(lookup).await?.into_inner())
 }

@@ -20,20 +20,21 @@ mod wait;
 
 use std::sync::Arc;
 
-use skep_api::link::ApiLink;
 use skep_dashboard::list_problems;
 use skep_proto::model::rights::PLAN_FOR_HEADER;
 use skep_proto::pb;
 use skep_proto::pb::automation_server::{self, Automation, AutomationServer};
 use tonic::body::Body;
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 use tower::Service;
 
-use crate::gate::{ResponseFuture, is_call_of};
+use super::Reply;
+use crate::gate::{ResponseFuture, answer, is_call_of};
 use caller::{CallerChannel, InnerServices};
+pub(crate) use images::credentials;
 use replies::with_derived_fields;
-pub(crate) use replies::{empty_reply, first_message, put_message, read_request};
+pub(crate) use replies::{empty_reply, encoded, first_message, read_request};
 pub(crate) use standard::StandardServices;
 
 /// Answers the calls of this module, and passes all others on.
@@ -47,10 +48,10 @@ impl PublicApi {
     pub(crate) fn call(&self, request: http::Request<Body>) -> ResponseFuture {
         with_derived_fields(request, |request| match request.uri().path() {
             images::CREATE_SERVICE | images::UPDATE_SERVICE => {
-                images::call_with_digest(Arc::clone(&self.inner), request)
+                answer(images::call_with_digest(Arc::clone(&self.inner), request))
             }
             stack_images::DEPLOY_STACK | stack_images::GET_STACK_PLAN => {
-                stack_images::call_with_digests(Arc::clone(&self.inner), request)
+                answer(stack_images::call_with_digests(Arc::clone(&self.inner), request))
             }
             path if path.starts_with("/grpc.") => self.standard.call(request),
             path if is_call_of(automation_server::SERVICE_NAME, path) => {
@@ -65,30 +66,24 @@ impl PublicApi {
     }
 }
 
-type RpcResult<T> = Result<Response<T>, Status>;
-
 #[tonic::async_trait]
 impl Automation for PublicApi {
-    async fn deploy_compose(
-        &self,
-        mut request: Request<pb::DeployComposeRequest>,
-    ) -> RpcResult<pb::DeployComposeReply> {
+    async fn deploy_compose(&self, mut request: Request<pb::DeployComposeRequest>) -> Reply<pb::DeployComposeReply> {
         if !request.get_ref().dry_run {
             request.metadata_mut().insert(PLAN_FOR_HEADER, MetadataValue::from_static("DeployCompose"));
         }
         compose::deploy(&self.channel(&request), request.into_inner()).await.map(Response::new)
     }
 
-    async fn list_problems(&self, request: Request<pb::ListProblemsRequest>) -> RpcResult<pb::ProblemList> {
-        let channel = self.channel(&request);
-        list_problems(ApiLink::Inside(Arc::new(move |request| channel.clone().call(request)))).await.map(Response::new)
+    async fn list_problems(&self, request: Request<pb::ListProblemsRequest>) -> Reply<pb::ProblemList> {
+        list_problems(self.channel(&request).link()).await.map(Response::new)
     }
 
-    async fn wait_for_service(&self, request: Request<pb::WaitForServiceRequest>) -> RpcResult<pb::ServiceProgress> {
+    async fn wait_for_service(&self, request: Request<pb::WaitForServiceRequest>) -> Reply<pb::ServiceProgress> {
         wait::for_service(&self.channel(&request), request.get_ref()).await.map(Response::new)
     }
 
-    async fn wait_for_stack(&self, request: Request<pb::WaitForStackRequest>) -> RpcResult<pb::StackProgress> {
+    async fn wait_for_stack(&self, request: Request<pb::WaitForStackRequest>) -> Reply<pb::StackProgress> {
         wait::for_stack(&self.channel(&request), request.get_ref(), &[]).await.map(Response::new)
     }
 }

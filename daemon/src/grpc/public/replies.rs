@@ -4,6 +4,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use futures_util::TryFutureExt;
 use http::{HeaderMap, HeaderValue};
 use http_body_util::{BodyExt, Full, Limited};
+use prost::Message;
 use skep_manager::limits::REQUEST_BYTES_MAX;
 use skep_proto::derived::DerivedFields;
 use tonic::Status;
@@ -58,12 +59,19 @@ pub(crate) fn first_message(body: &[u8]) -> Option<&[u8]> {
 }
 
 /// Appends the message that `write` produces to a body.
-pub(crate) fn put_message(body: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+fn put_message(body: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     body.extend([0; PREFIX_BYTES]);
     let start = body.len();
     write(body);
     let length = u32::try_from(body.len() - start).unwrap_or(u32::MAX).to_be_bytes();
     body[start - length.len()..start].copy_from_slice(&length);
+}
+
+/// Returns the body of a request with this message.
+pub(crate) fn encoded(message: &impl Message) -> Body {
+    let mut bytes = Vec::new();
+    put_message(&mut bytes, |out| out.extend(message.encode_to_vec()));
+    Body::new(Full::new(Bytes::from(bytes)))
 }
 
 /// Returns a successful response whose message has no fields.

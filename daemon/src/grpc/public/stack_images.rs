@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use http::Request;
 use http_body_util::Full;
 use prost::Message;
-use skep_image::parse_reference;
 use skep_proto::client::{LOOKUPS_MAX, PinnedImages, pin_images};
 use skep_proto::derived::field_content;
 use skep_proto::pb;
@@ -14,8 +13,8 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::caller::{CallerChannel, InnerServices};
-use super::images::{container, credentials, resolve, spec_needs_digest};
-use super::replies::{first_message, map_messages, put_message, read_request};
+use super::images::{container, credentials, registry, resolve, spec_needs_digest};
+use super::replies::{encoded, first_message, map_messages, read_request};
 use crate::gate::ResponseFuture;
 
 pub(super) const DEPLOY_STACK: &str = "/skep.v1.Control/DeployStack";
@@ -38,22 +37,16 @@ struct ImageNotice {
 }
 
 /// Passes a call of DeployStack or GetStackPlan on. Pins the images first, if a spec needs that.
-pub(super) fn call_with_digests(inner: InnerServices, request: http::Request<Body>) -> ResponseFuture {
-    Box::pin(async move {
-        let (mut head, body) = request.into_parts();
-        head.headers.remove(http::header::CONTENT_LENGTH);
-        let channel = CallerChannel::new(inner.clone(), head.headers.clone());
-        let is_plan = head.uri.path() == GET_STACK_PLAN;
-        let (body, notices) = match Box::pin(pinned(&channel, body, is_plan)).await {
-            Ok(pinned) => pinned,
-            Err(status) => return Ok(status.into_http()),
-        };
-        let mut response = inner(http::Request::from_parts(head, Body::new(Full::new(body))));
-        if !notices.is_empty() {
-            response = map_messages(response, move |reply, out| add_notices(reply, &notices, out));
-        }
-        response.await
-    })
+pub(super) async fn call_with_digests(inner: InnerServices, request: Request<Body>) -> Result<ResponseFuture, Status> {
+    let (mut head, body) = request.into_parts();
+    head.headers.remove(http::header::CONTENT_LENGTH);
+    let channel = CallerChannel::new(inner.clone(), head.headers.clone());
+    let (body, notices) = Box::pin(pinned(&channel, body, head.uri.path() == GET_STACK_PLAN)).await?;
+    let response = inner(Request::from_parts(head, body));
+    if notices.is_empty() {
+        return Ok(response);
+    }
+    Ok(map_messages(response, move |reply, out| add_notices(reply, &notices, out)))
 }
 
 fn specs(request: &pb::DeployStackRequest) -> Vec<&pb::ServiceSpec> {
@@ -68,22 +61,22 @@ fn open_services(request: &[u8]) -> Vec<bool> {
 }
 
 /// Returns the body for the leader, which also answers a malformed request.
-async fn pinned(channel: &CallerChannel, body: Body, is_plan: bool) -> Result<(Bytes, Vec<ImageNotice>), Status> {
+async fn pinned(channel: &CallerChannel, body: Body, is_plan: bool) -> Result<(Body, Vec<ImageNotice>), Status> {
     let body = read_request(body).await?;
     let message = first_message(&body).unwrap_or_default();
-    let Ok(mut request) = pb::DeployStackRequest::decode(message) else { return Ok((body, Vec::new())) };
+    let Ok(mut request) = pb::DeployStackRequest::decode(message) else {
+        return Ok((Body::new(Full::new(body)), Vec::new()));
+    };
     let is_open = open_services(message);
     let is_hand_written = is_open.contains(&true);
     if is_plan || is_hand_written {
         confirm_digests(channel, &request).await;
     }
     if !is_hand_written {
-        return Ok((body, Vec::new()));
+        return Ok((Body::new(Full::new(body)), Vec::new()));
     }
     let notices = pin(channel, &mut request, is_open, is_plan).await?;
-    let mut body = Vec::new();
-    put_message(&mut body, |body| body.extend(request.encode_to_vec()));
-    Ok((body.into(), notices))
+    Ok((encoded(&request), notices))
 }
 
 /// Lets a token name the digests of public images that other stacks have copied. A registry is asked
@@ -134,10 +127,6 @@ async fn pin(
         notices.extend(named.map(|(service, _)| ImageNotice { service: service.clone(), text }));
     }
     Ok(notices)
-}
-
-fn registry(image: &str) -> Option<String> {
-    Some(parse_reference(image).ok()?.registry().to_owned())
 }
 
 fn add_notices(reply: &[u8], notices: &[ImageNotice], out: &mut Vec<u8>) {
