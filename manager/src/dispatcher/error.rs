@@ -19,7 +19,7 @@ pub enum DispatchError {
     Silent,
     /// A message is malformed.
     #[error("read the agent's message")]
-    Message(#[source] ConvertError),
+    Message(#[from] ConvertError),
     /// A node sent a report about a task that belongs to another node.
     #[error("accept the report on task {task}: it is not a task of node {node}")]
     ForeignTask {
@@ -43,10 +43,4 @@ pub enum DispatchError {
     /// The stream broke before the agent's `Hello` message arrived.
     #[error("open the session: the stream broke")]
     Broken,
-}
-
-impl From<ConvertError> for DispatchError {
-    fn from(source: ConvertError) -> Self {
-        Self::Message(source)
-    }
 }

@@ -90,12 +90,6 @@ impl HeartbeatSettings {
         let longer = self.previous_grace.filter(|(_, until)| now < *until).map_or(Duration::ZERO, |(longer, _)| longer);
         grace(self.period).max(longer)
     }
-
-    /// Returns the current heartbeat period, without jitter.
-    #[must_use]
-    pub fn period(&self) -> Duration {
-        self.period
-    }
 }
 
 /// Returns how long the nodes have to connect to a new leader: the grace period, plus the time that
@@ -249,7 +243,7 @@ mod tests {
     fn shorter_grace_period_takes_effect_with_a_delay() {
         let mut settings = HeartbeatSettings::new(SECOND * 10);
         settings.set_period(SECOND, Moment(1_000));
-        assert_eq!(settings.period(), SECOND);
+        assert_eq!(settings.period, SECOND);
         assert_eq!(settings.grace(Moment(29_999)), grace(SECOND * 10));
         assert_eq!(settings.grace(Moment(30_000)), grace(SECOND));
         settings.set_period(SECOND, Moment(40_000));

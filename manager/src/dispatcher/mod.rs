@@ -56,8 +56,8 @@
 //!   compares only the tasks that have changed ([`crate::store::ChangedTasks`]). If the session has
 //!   missed too many changes, it compares all tasks.
 //!
-//! Read next: [`session`] (the state machine of one session), [`session_queue`] (the order of its
-//! messages), [`node_monitor`] (which nodes are alive), [`run`] (the leader's loops).
+//! Read next: [`session`] (the state machine of one session), [`node_monitor`] (which nodes are
+//! alive), [`run`] (the leader's loops).
 
 pub mod absence;
 pub mod admission;
@@ -81,7 +81,6 @@ pub mod registry;
 pub mod run;
 pub mod service;
 pub mod session;
-pub mod session_queue;
 pub mod settings;
 mod tunnel;
 

@@ -116,23 +116,17 @@ impl NodeMonitor {
     #[must_use]
     pub fn new(state: &State, now: Moment, before: Option<Predecessor>) -> Self {
         let (settings, nodes) = read_settings(state);
-        let (heartbeat, deadlines) = (HeartbeatSettings::new(settings.period), Deadlines::default());
-        let (written_states, fence) = (BTreeMap::new(), FenceTimers::default());
-        let heard = state.nodes().map(|node| (node.id, now)).collect();
-        let absences = Absences::default();
-        let addresses = BTreeMap::new();
-        let busy_until = now + return_work(nodes);
         let mut monitor = Self {
+            deadlines: Deadlines::default(),
+            heartbeat: HeartbeatSettings::new(settings.period),
+            written_states: BTreeMap::new(),
+            heard: state.nodes().map(|node| (node.id, now)).collect(),
+            addresses: BTreeMap::new(),
+            fence: FenceTimers::default(),
+            absences: Absences::default(),
+            busy_until: now + return_work(nodes),
             settings,
             nodes,
-            deadlines,
-            heartbeat,
-            written_states,
-            heard,
-            addresses,
-            fence,
-            absences,
-            busy_until,
         };
         for node in state.nodes() {
             monitor.watch(state, now, node.id);
@@ -145,8 +139,7 @@ impl NodeMonitor {
     }
 
     fn shorten_predecessors_grace(&mut self, state: &State, now: Moment, before: Predecessor) {
-        let led = |node: &&Arc<Node>| node.manager.as_ref().is_some_and(|manager| manager.raft_id == before.raft_id);
-        let Some(node) = state.nodes().find(led).filter(|node| self.deadlines.watches(node.id)) else { return };
+        let Some(node) = state.manager(before.raft_id).filter(|node| self.deadlines.watches(node.id)) else { return };
         let grace = return_grace(self.settings.period, self.nodes).saturating_sub(before.silent);
         self.deadlines.set(node.id, now + grace.max(COME_BACK_MIN));
     }
@@ -208,7 +201,7 @@ impl NodeMonitor {
         let known = state.node(node).filter(|_| self.absences.announce(node))?;
         self.written_states.insert(node, NodeState::Disconnected);
         let status = NodeStatus::new(NodeState::Disconnected, DAEMON_AWAY, &known.status.address);
-        Some(MonitorEffect::Write(node_write(known, status, None)))
+        Some(node_write(known, status, None))
     }
 
     /// Returns the state that the node has after all proposals of the monitor are committed.
@@ -294,7 +287,7 @@ impl NodeMonitor {
         self.absences.forget(node);
         self.written_states.insert(node, NodeState::Down);
         let status = NodeStatus::new(NodeState::Down, message, &known.status.address);
-        Some(MonitorEffect::Write(node_write(known, status, None)))
+        Some(node_write(known, status, None))
     }
 
     /// Marks a node as disconnected after its agent has sent a `Goodbye` message. The node then
@@ -306,7 +299,7 @@ impl NodeMonitor {
         }
         self.written_states.insert(node, NodeState::Disconnected);
         let status = NodeStatus::new(NodeState::Disconnected, STOPPED, &known.status.address);
-        Some(MonitorEffect::Write(node_write(known, status, None)))
+        Some(node_write(known, status, None))
     }
 
     /// Processes changes of the cluster state. Forgets removed nodes and starts to watch new nodes.
@@ -360,11 +353,11 @@ fn ready_write(
     let is_described = known.description == *description && known.status.moved_volumes.is_empty();
     let same = is_latest && is_ready && known.status.address == address && is_described;
     let status = NodeStatus { since: known.status.since, ..NodeStatus::new(NodeState::Ready, "", &address) };
-    (!same).then(|| MonitorEffect::Write(node_write(known, status, Some(description))))
+    (!same).then(|| node_write(known, status, Some(description)))
 }
 
-fn node_write(known: &Node, status: NodeStatus, description: Option<Box<NodeDescription>>) -> PendingWrite {
-    PendingWrite::Node { node: known.id, status, description }
+fn node_write(known: &Node, status: NodeStatus, description: Option<Box<NodeDescription>>) -> MonitorEffect {
+    MonitorEffect::Write(PendingWrite::Node { node: known.id, status, description })
 }
 
 #[cfg(test)]

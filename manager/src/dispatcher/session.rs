@@ -1,33 +1,50 @@
-//! The state machine of one node's session. It turns messages from the agent into effects. It also
-//! turns changes of the cluster state into messages to the agent.
+//! The state machine of one node's session. It turns messages from the agent into actions. It also
+//! turns changes of the cluster state into messages to the agent, and keeps them in the right order.
+//!
+//! The queue computes new messages only after all earlier ones are sent, so a slow agent gets fewer
+//! and larger messages. While a report waits for a busy Raft log, the queue stops reading from the
+//! agent (backpressure). This keeps the agents' reports from filling the memory.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use skep_proto::chain::chain;
 use skep_proto::convert::required;
 use skep_proto::model::digest::PartDigests;
-use skep_proto::model::{NodeDescription, NodeId, NodeRole, NodeState, TaskId, TaskState, TaskStatus};
+use skep_proto::model::moment::millis;
+use skep_proto::model::{
+    Moment, NodeDescription, NodeId, NodeRole, NodeState, SessionId, TaskId, TaskState, TaskStatus,
+};
 use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as FromAgent;
 use skep_proto::pb::manager_message::Message as ToAgent;
 
 use super::assignments::SentAssignments;
+use super::batch::{PendingWrite, ReportId};
 use super::error::DispatchError;
+use super::heartbeat::jittered_period;
 use super::intake;
 use super::networks::SentNetworks;
+use super::node_monitor::SessionEnd;
 use super::paths::SentPaths;
-use super::settings::TrustedRoots;
-use crate::store::{ChangedTasks, NodeCredentials, ObservedStatus, State};
+use super::settings::SessionSettings;
+use crate::store::{ChangedTasks, NodeCredentials, ObservedStatus, State, UsageRound};
 
-/// The state of one node's session.
+/// The state and the message queue of one node's session.
 #[derive(Debug)]
-pub struct NodeSession {
+pub struct SessionQueue {
     node: NodeId,
+    session: SessionId,
+    /// Messages that wait to be sent. New messages are computed only when this queue is empty.
+    outgoing: VecDeque<pb::ManagerMessage>,
+    /// A report that is waiting for space in the Raft write queue.
+    report: Option<PendingWrite>,
+    /// The settings that were last sent to the agent, and the root certificates that it must trust.
+    sent_settings: SessionSettings,
+    /// The last autoscaler round in which the agent was asked for the load of its tasks.
+    usage_round: u64,
     sent: SentAssignments,
     networks: SentNetworks,
     paths: SentPaths,
-    /// The root certificates that the agent must trust.
-    trust: TrustedRoots,
     /// The credentials that the agent has reported.
     credentials: Option<NodeCredentials>,
     /// Whether the agent must renew its certificate now.
@@ -62,39 +79,39 @@ impl EarlierSession {
     }
 }
 
-/// An action that the caller must take after a message.
-#[derive(Clone, Debug, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "most effects are messages, and none is kept")]
-pub enum SessionEffect {
-    /// Send this message.
-    Send(pb::ManagerMessage),
-    /// Propose these statuses. After the commit, call [`NodeSession::acknowledge_report`] with the
-    /// number of the report.
-    Store {
-        /// Number of the report.
-        seq: u64,
-        /// The statuses to propose.
-        reported: Vec<ObservedStatus>,
-    },
-    /// Part of the message was refused or shortened, and the rest was accepted. The value is the
-    /// reason.
-    PartRefused(String),
-    /// Keep these statuses in memory.
+/// An action that the caller must take after a message from the agent.
+#[derive(Debug, PartialEq)]
+pub enum SessionAction {
+    /// Keep these task statuses in the leader's memory.
     KeepStatuses(Vec<(TaskId, TaskStatus)>),
     /// Keep these measurements for the autoscaler.
     KeepUsage(pb::UsageReport),
     /// Record the new credentials of the node.
     CredentialsChanged(NodeCredentials),
-    /// Check that this manager is still the leader. Then call [`NodeSession::confirm_leadership`] with
-    /// this heartbeat number.
+    /// Check that this manager is still the leader. Then call [`SessionQueue::confirm_leadership`]
+    /// with this heartbeat number.
     ConfirmLeadership(u64),
     /// Record the new description of the node.
     DescriptionChanged(Box<NodeDescription>),
-    /// End the session, because the agent is shutting down.
-    End {
-        /// Whether the node leaves the swarm. All of its containers are then already gone.
-        leaving: bool,
-    },
+    /// A report is waiting because the Raft write queue is full, so the session has paused reading.
+    /// The node must not be marked down until [`SessionQueue::take_report`] is called.
+    ReportWaits,
+    /// Part of the message was refused or shortened, and the rest was accepted. The value is the
+    /// reason.
+    PartRefused(String),
+    /// End the session.
+    End(SessionEnd),
+}
+
+/// Adds two timestamps to a `Welcome` message: the arrival time of the agent's `Hello`, and the
+/// current time. Call this right before the message is sent. Otherwise the agent would count the
+/// time that the message spent in the send queue as network delay.
+#[must_use]
+pub(crate) fn with_timestamps(mut message: pb::ManagerMessage, hello_at: Moment, now: Moment) -> pb::ManagerMessage {
+    if let Some(ToAgent::Welcome(welcome)) = &mut message.message {
+        (welcome.clock_ms, welcome.hello_ms) = (now.0, hello_at.0);
+    }
+    message
 }
 
 /// Creates a [`pb::ManagerMessage`] with this content.
@@ -103,16 +120,20 @@ pub fn say(message: ToAgent) -> pb::ManagerMessage {
     pb::ManagerMessage { message: Some(message) }
 }
 
-impl NodeSession {
-    /// Creates a session in which no message was exchanged yet.
+impl SessionQueue {
+    /// Creates a session whose first message is `Welcome`.
     #[must_use]
-    pub fn new(node: NodeId) -> Self {
-        Self {
+    pub fn new(node: NodeId, session: SessionId, settings: &SessionSettings, state: &State) -> Self {
+        let mut queue = Self {
             node,
+            session,
+            outgoing: VecDeque::new(),
+            report: None,
+            sent_settings: settings.clone(),
+            usage_round: 0,
             sent: SentAssignments::default(),
             networks: SentNetworks::default(),
             paths: SentPaths::default(),
-            trust: TrustedRoots::default(),
             credentials: None,
             is_to_renew: false,
             sent_policy: None,
@@ -120,75 +141,144 @@ impl NodeSession {
             newest_seq: 0,
             storing_seq: 0,
             stored_seq: 0,
-        }
+        };
+        // The caller adds the timestamps when it sends the message.
+        let welcome = pb::Welcome {
+            heartbeat_ms: millis(jittered_period(settings.period, node)),
+            managers: settings.managers.to_vec(),
+            certificate_policy: queue.certificate_policy(state),
+            epoch: state.cluster().map_or(0, |cluster| cluster.epoch.0),
+            ..pb::Welcome::default()
+        };
+        queue.outgoing.push_back(say(ToAgent::Welcome(welcome)));
+        queue
     }
 
-    /// Lets the first update omit what the agent has.
-    pub(super) fn continue_from(&mut self, earlier: EarlierSession) {
+    /// Lets the first update omit what the agent has. Call this before that update.
+    pub fn continue_from(&mut self, earlier: EarlierSession) {
         self.networks.earlier = earlier.network_parts;
         self.sent.running = earlier.running_tasks;
     }
 
-    pub(super) fn set_small_swarm_max(&mut self, nodes: usize) {
+    /// Lowers the size up to which a swarm is small, so that a few simulated nodes can form a large one.
+    pub fn set_small_swarm_max(&mut self, nodes: usize) {
         self.networks.peers.small_swarm_max = nodes;
     }
 
-    /// Sets the root certificates that the agent must trust. The next update sends them if the
-    /// agent currently trusts different roots.
-    pub(crate) fn set_trusted_roots(&mut self, trust: &TrustedRoots) {
-        self.trust.clone_from(trust);
+    /// Returns whether all messages were sent. Only then may the caller request new messages.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.outgoing.is_empty()
     }
 
-    /// Sets the agent's credentials.
+    /// Returns whether the next message from the agent may be read.
+    #[must_use]
+    pub fn can_read(&self) -> bool {
+        self.report.is_none()
+    }
+
+    /// Returns the next message to send.
+    pub fn next_message(&mut self) -> Option<pb::ManagerMessage> {
+        self.outgoing.pop_front()
+    }
+
+    /// Removes and returns the report that is waiting to be written. The caller must first reserve
+    /// space for it in the Raft write queue.
+    pub fn take_report(&mut self) -> Option<PendingWrite> {
+        self.report.take()
+    }
+
+    /// Sets the credentials that the agent has reported.
     pub(crate) fn set_credentials(&mut self, credentials: NodeCredentials) {
         self.credentials = Some(credentials);
     }
 
-    /// Sets whether the agent must renew its certificate now.
+    /// Sets whether the node must renew its certificate. [`SessionQueue::refresh`] sends this to
+    /// the node.
     pub(crate) fn set_renewal(&mut self, renew: bool) {
         self.is_to_renew = renew;
     }
 
-    /// Returns the `Welcome` message, which is the first message to the agent.
-    pub fn welcome(&mut self, state: &State, heartbeat_ms: u64, managers: Vec<String>) -> pb::ManagerMessage {
-        let certificate_policy = self.certificate_policy(state);
-        let epoch = state.cluster().map_or(0, |cluster| cluster.epoch.0);
-        // The caller adds the timestamps when it sends the message.
-        say(ToAgent::Welcome(pb::Welcome {
-            heartbeat_ms,
-            managers,
-            certificate_policy,
-            epoch,
-            ..pb::Welcome::default()
-        }))
+    /// Asks the agent to measure the load of its tasks. Sends at most one request in each
+    /// autoscaler round.
+    pub fn request_usage(&mut self, round: &UsageRound) {
+        let Some((number, request)) = round.request(self.node) else { return };
+        if self.usage_round != number {
+            self.usage_round = number;
+            self.outgoing.push_back(say(ToAgent::UsageRequest(request.clone())));
+        }
     }
 
-    /// Returns messages about everything that changed for the node, and records them as sent.
-    pub fn refresh(&mut self, state: &State) -> Vec<pb::ManagerMessage> {
-        self.update(state, &ChangedTasks::Unknown)
+    /// Queues messages about everything that has changed for the node, and records them as sent.
+    pub fn refresh(&mut self, state: &State) {
+        self.update(state, &ChangedTasks::Unknown);
     }
 
-    /// Like [`Self::refresh`], but if `news` lists the changed tasks, checks only those tasks.
-    pub fn update(&mut self, state: &State, news: &ChangedTasks) -> Vec<pb::ManagerMessage> {
+    /// Queues messages about changes for the node. If `news` contains a list of changed tasks, only
+    /// these tasks are checked.
+    pub fn update(&mut self, state: &State, news: &ChangedTasks) {
         let certificate_policy = self.certificate_policy(state).map(ToAgent::CertificatePolicy);
         let pages = self.sent.update(self.node, state, news);
         let pages = self.networks.add_to(pages, self.node, state);
         let pages = self.paths.add_to(pages, self.node, state).into_iter().map(ToAgent::Assignments);
-        certificate_policy.into_iter().chain(pages).map(say).collect()
+        self.outgoing.extend(certificate_policy.into_iter().chain(pages).map(say));
+    }
+
+    /// Queues an acknowledgement that report `seq` is committed.
+    pub fn acknowledge_report(&mut self, seq: u64) {
+        self.stored_seq = self.stored_seq.max(seq);
+        // If no statuses are waiting for a commit, acknowledge all reports received so far.
+        let upto = if self.stored_seq == self.storing_seq { self.newest_seq } else { seq };
+        self.ack(upto);
+    }
+
+    /// Queues the messages that confirm heartbeat `seq`: first all unsent changes for the node,
+    /// then the confirmation. The confirmation says that this manager was still the leader after
+    /// the heartbeat arrived. Queues nothing if the node is not ready, because its tasks may
+    /// already have been replaced.
+    pub fn confirm_leadership(&mut self, seq: u64, state: &State) {
+        if state.node(self.node).is_some_and(|node| node.status.state == NodeState::Ready) {
+            self.refresh(state);
+            self.outgoing.push_back(say(ToAgent::LeadershipConfirmed(pb::LeadershipConfirmed { seq })));
+        }
+    }
+
+    /// Acknowledges a heartbeat, unless another message is already queued. In that case no
+    /// acknowledgement is needed, because any message tells the agent that this manager is alive.
+    /// So acknowledgements do not pile up in the queue if the agent reads slowly.
+    pub fn acknowledge_heartbeat(&mut self) {
+        if self.is_idle() {
+            self.outgoing.push_back(say(ToAgent::HeartbeatAck(pb::HeartbeatAck {})));
+        }
+    }
+
+    /// Sends the heartbeat period and the list of managers if they have changed. Also sets the
+    /// trusted root certificates, which [`SessionQueue::refresh`] sends later.
+    pub fn apply_settings(&mut self, settings: &SessionSettings) {
+        let sent_settings = std::mem::replace(&mut self.sent_settings, settings.clone());
+        if sent_settings.period != settings.period {
+            let heartbeat_ms = millis(jittered_period(settings.period, self.node));
+            self.outgoing.push_back(say(ToAgent::Heartbeat(pb::HeartbeatPeriod { heartbeat_ms })));
+        }
+        if sent_settings.managers != settings.managers {
+            let addresses = settings.managers.to_vec();
+            self.outgoing.push_back(say(ToAgent::Managers(pb::Managers { addresses })));
+        }
     }
 
     /// Returns the node's certificate policy if it has changed since it was last sent. The policy
     /// includes new root certificates only after the agent has reported which roots it trusts.
     fn certificate_policy(&mut self, state: &State) -> Option<pb::CertificatePolicy> {
         let role = state.node(self.node)?.role;
-        let other = self.credentials.as_ref().is_some_and(|credentials| credentials.trust != self.trust.digest);
-        let digest = if other { self.trust.digest.clone() } else { Vec::new() };
+        let roots = &self.sent_settings.trust;
+        let other = self.credentials.as_ref().is_some_and(|credentials| credentials.trust != roots.digest);
+        let digest = if other { roots.digest.clone() } else { Vec::new() };
         let now = (role, digest, self.is_to_renew);
         if self.sent_policy.as_ref() == Some(&now) {
             return None;
         }
         self.sent_policy = Some(now);
-        let trust = if other { self.trust.pem.to_string() } else { String::new() };
+        let trust = if other { roots.pem.to_string() } else { String::new() };
         Some(pb::CertificatePolicy { role: pb::NodeRole::from(role).into(), trust, renew: self.is_to_renew })
     }
 
@@ -201,75 +291,58 @@ impl NodeSession {
         &mut self,
         message: pb::AgentMessage,
         state: &State,
-    ) -> Result<Vec<SessionEffect>, DispatchError> {
+    ) -> Result<Vec<SessionAction>, DispatchError> {
         match required(message.message, "agent message", "part")? {
             FromAgent::Hello(_) => Err(DispatchError::Hello),
             FromAgent::Heartbeat(beat) => {
-                Ok(Some(beat.seq).filter(|seq| *seq > 0).map(SessionEffect::ConfirmLeadership).into_iter().collect())
+                Ok(Some(beat.seq).filter(|seq| *seq > 0).map(SessionAction::ConfirmLeadership).into_iter().collect())
             }
             FromAgent::Report(report) => Ok(self.handle_report(report, state)),
-            FromAgent::Usage(report) => Ok(vec![SessionEffect::KeepUsage(report)]),
-            FromAgent::Goodbye(goodbye) => Ok(vec![SessionEffect::End { leaving: goodbye.leaving }]),
+            FromAgent::Usage(report) => Ok(vec![SessionAction::KeepUsage(report)]),
+            FromAgent::Goodbye(goodbye) if goodbye.leaving => Ok(vec![SessionAction::End(SessionEnd::Leaving)]),
+            FromAgent::Goodbye(_) => Ok(vec![SessionAction::End(SessionEnd::Goodbye)]),
             FromAgent::Credentials(credentials) => Ok(vec![self.handle_credentials(credentials)]),
             FromAgent::Description(description) => {
                 let (description, cut) = intake::read_description(*description);
-                let refused = (!cut.is_empty()).then(|| SessionEffect::PartRefused(format!("too long: {cut}")));
-                Ok(refused.into_iter().chain([SessionEffect::DescriptionChanged(description)]).collect())
+                let refused = (!cut.is_empty()).then(|| SessionAction::PartRefused(format!("too long: {cut}")));
+                Ok(refused.into_iter().chain([SessionAction::DescriptionChanged(description)]).collect())
             }
         }
     }
 
-    /// Returns the messages that confirm heartbeat `seq`: first all unsent changes for the node,
-    /// then the confirmation. The confirmation says that this manager was still the leader after
-    /// the heartbeat arrived. Returns nothing if the node is not ready, because its tasks may
-    /// already have been replaced.
-    pub fn confirm_leadership(&mut self, seq: u64, state: &State) -> Vec<pb::ManagerMessage> {
-        if state.node(self.node).is_none_or(|node| node.status.state != NodeState::Ready) {
-            return Vec::new();
-        }
-        let confirmed = say(ToAgent::LeadershipConfirmed(pb::LeadershipConfirmed { seq }));
-        self.refresh(state).into_iter().chain([confirmed]).collect()
+    fn ack(&mut self, seq: u64) {
+        self.outgoing.push_back(say(ToAgent::Ack(pb::Ack { seq, refused: std::mem::take(&mut self.refused) })));
     }
 
-    /// Returns the acknowledgement of a report whose statuses are committed.
-    pub fn acknowledge_report(&mut self, seq: u64) -> pb::ManagerMessage {
-        self.stored_seq = self.stored_seq.max(seq);
-        // If no statuses are waiting for a commit, acknowledge all reports received so far.
-        let upto = if self.stored_seq == self.storing_seq { self.newest_seq } else { seq };
-        self.ack(upto)
-    }
-
-    fn ack(&mut self, seq: u64) -> pb::ManagerMessage {
-        say(ToAgent::Ack(pb::Ack { seq, refused: std::mem::take(&mut self.refused) }))
-    }
-
-    fn handle_credentials(&mut self, said: pb::Credentials) -> SessionEffect {
+    fn handle_credentials(&mut self, said: pb::Credentials) -> SessionAction {
         let Some(credentials) = intake::read_credentials(said) else {
-            return SessionEffect::PartRefused("too long: credentials".into());
+            return SessionAction::PartRefused("too long: credentials".into());
         };
         self.set_credentials(credentials.clone());
-        SessionEffect::CredentialsChanged(credentials)
+        SessionAction::CredentialsChanged(credentials)
     }
 
-    fn handle_report(&mut self, report: pb::StatusReport, state: &State) -> Vec<SessionEffect> {
+    fn handle_report(&mut self, report: pb::StatusReport, state: &State) -> Vec<SessionAction> {
         let seq = report.seq;
         let SortedReport { stored, in_memory, refused } = self.sort_report(report.tasks, state);
         self.newest_seq = self.newest_seq.max(seq);
-        let mut effects = Vec::new();
+        let mut actions = Vec::new();
         if let Some(refused) = refused.summary() {
             self.refused.clone_from(&refused);
-            effects.push(SessionEffect::PartRefused(refused));
+            actions.push(SessionAction::PartRefused(refused));
         }
         if !in_memory.is_empty() {
-            effects.push(SessionEffect::KeepStatuses(in_memory));
+            actions.push(SessionAction::KeepStatuses(in_memory));
         }
         if !stored.is_empty() {
             self.storing_seq = seq;
-            effects.push(SessionEffect::Store { seq, reported: stored });
+            let from = ReportId { node: self.node, session: self.session, seq };
+            self.report = Some(PendingWrite::Report { from, reported: stored });
+            actions.push(SessionAction::ReportWaits);
         } else if self.stored_seq == self.storing_seq {
-            effects.push(SessionEffect::Send(self.ack(seq)));
+            self.ack(seq);
         }
-        effects
+        actions
     }
 
     /// Splits a report into statuses that must be committed and statuses that stay in the leader's
