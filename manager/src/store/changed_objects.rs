@@ -64,16 +64,12 @@ impl ChangedObjects {
     /// Adds the changes of `other` that belong to these topics. Returns whether there were any such
     /// changes.
     pub(crate) fn merge_topics(&mut self, other: &Self, topics: Topics) -> bool {
-        let of = |wanted: bool, is_there: bool| wanted && is_there;
-        let news = [
-            of(topics.services, !other.services.is_empty()),
-            of(topics.assignments, !other.assignments.is_empty()),
-            of(topics.nodes, !other.nodes.is_empty()),
-            of(topics.scheduling, other.scheduling),
-            of(topics.cluster, other.cluster),
-            of(topics.objects, !other.objects.is_empty()),
-        ];
-        let [services, assignments, nodes, scheduling, cluster, objects] = news;
+        let services = topics.services && !other.services.is_empty();
+        let assignments = topics.assignments && !other.assignments.is_empty();
+        let nodes = topics.nodes && !other.nodes.is_empty();
+        let scheduling = topics.scheduling && other.scheduling;
+        let cluster = topics.cluster && other.cluster;
+        let objects = topics.objects && !other.objects.is_empty();
         self.services.extend(other.services.iter().filter(|_| services));
         self.assignments.extend(other.assignments.iter().filter(|_| assignments));
         self.nodes.extend(other.nodes.iter().filter(|_| nodes));
@@ -81,7 +77,7 @@ impl ChangedObjects {
         self.cluster |= cluster;
         self.objects.extend(other.objects.iter().filter(|_| objects));
         self.all |= other.all;
-        other.all || news.contains(&true)
+        other.all || services || assignments || nodes || scheduling || cluster || objects
     }
 
     /// Adds all changes of `other`.

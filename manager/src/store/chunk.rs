@@ -12,7 +12,6 @@ use skep_proto::model::{ApiToken, Cluster, Node, Object, Service, Task};
 use skep_proto::pb::{self, SnapshotChunk};
 
 use super::claims::DataClaim;
-use super::freeze::FrozenState;
 use super::state::State;
 
 /// A chunk is full once it reaches this size in bytes. The last object is added whole, so the chunk
@@ -69,99 +68,66 @@ pub(super) struct HeadChunks {
 }
 
 impl HeadChunks {
-    /// Takes the objects from a point-in-time view of the state. The iterator converts them later,
+    /// Takes a point-in-time view of the objects in the state. The iterator converts them later,
     /// one chunk at a time.
-    pub(super) fn new(frozen: FrozenState) -> Self {
-        let FrozenState { cluster, nodes, services, objects, api_tokens, audit, claims, .. } = frozen;
+    pub(super) fn new(state: &State) -> Self {
         Self {
-            cluster,
-            nodes: nodes.into_iter(),
-            services: services.into_iter(),
-            objects: objects.into_iter(),
-            issuers: Some(Box::new(frozen.certificates.issuers.clone())).filter(|it| it.encoded_len() > 0),
-            hosts: Vec::from_iter(frozen.certificates.hosts.values().cloned()).into_iter(),
-            api_tokens: api_tokens.into_iter(),
-            login_rules: frozen.login_rules.into_iter(),
-            backups: frozen.backups.into_iter(),
-            audit: audit.into_iter(),
-            notify: Some(Arc::unwrap_or_clone(frozen.notify.0)).filter(|it| it.version > 0),
-            pauses: frozen.pauses.into_iter(),
-            followers: frozen.followers.into_iter(),
-            releases: frozen.releases.into_iter(),
-            former: frozen.former.into_iter(),
-            claims: claims.into_iter(),
+            cluster: state.cluster.clone(),
+            nodes: shared(state.nodes()),
+            services: shared(state.services()),
+            objects: shared(state.objects.iter()),
+            issuers: Some(Box::new(state.certificates.issuers.clone())).filter(|it| it.encoded_len() > 0),
+            hosts: shared(state.certificates.hosts.values()),
+            api_tokens: shared(state.api_tokens()),
+            login_rules: shared(state.login_rules.values()),
+            backups: state.backups.records().into_iter(),
+            audit: state.audit_records().into_iter(),
+            notify: Some(pb::NotifyState::clone(&state.notify.0)).filter(|it| it.version > 0),
+            pauses: shared(state.pauses.values()),
+            followers: shared(state.followers()),
+            releases: shared(state.releases.values()),
+            former: shared(state.former.values()),
+            claims: shared(state.claims.iter()),
         }
     }
-}
 
-impl HeadChunks {
     /// Fills a chunk that has so many `bytes` with the parts that follow the nodes, services and objects.
     fn add_records(&mut self, chunk: &mut SnapshotChunk, mut bytes: usize) {
         chunk.certificate_issuers = self.issuers.take();
-        while bytes < CHUNK_BYTES
-            && let Some(record) = self.hosts.next()
-        {
-            bytes += record.encoded_len();
-            chunk.host_records.push(Arc::unwrap_or_clone(record));
-        }
-        while bytes < CHUNK_BYTES
-            && let Some(token) = self.api_tokens.next()
-        {
-            let token = pb::StoredApiToken::from(&*token);
-            bytes += token.encoded_len();
-            chunk.api_tokens.push(token);
-        }
-        while bytes < CHUNK_BYTES
-            && let Some(rule) = self.login_rules.next()
-        {
-            bytes += rule.encoded_len();
-            chunk.login_rules.push(Arc::unwrap_or_clone(rule));
-        }
+        chunk.host_records = take_fitting(&mut self.hosts, Arc::unwrap_or_clone, &mut bytes);
+        chunk.api_tokens = take_fitting(&mut self.api_tokens, |token| (&*token).into(), &mut bytes);
+        chunk.login_rules = take_fitting(&mut self.login_rules, Arc::unwrap_or_clone, &mut bytes);
         chunk.notify = self.notify.take();
-        while bytes < CHUNK_BYTES
-            && let Some(pause) = self.pauses.next()
-        {
-            bytes += pause.encoded_len();
-            chunk.route_pauses.push(Arc::unwrap_or_clone(pause));
-        }
-        while bytes < CHUNK_BYTES
-            && let Some(follower) = self.followers.next()
-        {
-            bytes += follower.encoded_len();
-            chunk.followers.push(Arc::unwrap_or_clone(follower));
-        }
-        while bytes < CHUNK_BYTES
-            && let Some(record) = self.releases.next()
-        {
-            bytes += record.encoded_len();
-            chunk.release_records.push(Arc::unwrap_or_clone(record));
-        }
-        while bytes < CHUNK_BYTES
-            && let Some(record) = self.former.next()
-        {
-            bytes += record.encoded_len();
-            chunk.former_services.push(Arc::unwrap_or_clone(record));
-        }
+        chunk.route_pauses = take_fitting(&mut self.pauses, Arc::unwrap_or_clone, &mut bytes);
+        chunk.followers = take_fitting(&mut self.followers, Arc::unwrap_or_clone, &mut bytes);
+        chunk.release_records = take_fitting(&mut self.releases, Arc::unwrap_or_clone, &mut bytes);
+        chunk.former_services = take_fitting(&mut self.former, Arc::unwrap_or_clone, &mut bytes);
         while bytes < CHUNK_BYTES
             && let Some(record) = self.audit.next()
         {
             bytes += record.len();
             chunk.audit.push(record);
         }
-        while bytes < CHUNK_BYTES
-            && let Some(record) = self.backups.next()
-        {
-            bytes += record.encoded_len();
-            chunk.backups.push(record);
-        }
-        while bytes < CHUNK_BYTES
-            && let Some(claim) = self.claims.next()
-        {
-            let claim = pb::DataClaim::from(&*claim);
-            bytes += claim.encoded_len();
-            chunk.data_claims.push(claim);
-        }
+        chunk.backups = take_fitting(&mut self.backups, |record| record, &mut bytes);
+        chunk.data_claims = take_fitting(&mut self.claims, |claim| (&*claim).into(), &mut bytes);
     }
+}
+
+/// Keeps the current version of each item, without copying it.
+fn shared<'a, T: 'a>(items: impl Iterator<Item = &'a Arc<T>>) -> IntoIter<Arc<T>> {
+    Vec::from_iter(items.cloned()).into_iter()
+}
+
+/// Takes and converts items until a chunk that has so many `bytes` is full. Adds their size to `bytes`.
+fn take_fitting<T, M: Message>(items: &mut IntoIter<T>, convert: impl Fn(T) -> M, bytes: &mut usize) -> Vec<M> {
+    let mut messages = Vec::new();
+    while *bytes < CHUNK_BYTES
+        && let Some(message) = items.next().map(&convert)
+    {
+        *bytes += message.encoded_len();
+        messages.push(message);
+    }
+    messages
 }
 
 impl Iterator for HeadChunks {
@@ -171,13 +137,7 @@ impl Iterator for HeadChunks {
         let cluster = self.cluster.take().map(|it| Box::new((&*it).into()));
         let mut chunk = SnapshotChunk { cluster, ..SnapshotChunk::default() };
         let mut bytes = 0;
-        while bytes < CHUNK_BYTES
-            && let Some(node) = self.nodes.next()
-        {
-            let node = pb::Node::from(&*node);
-            bytes += node.encoded_len();
-            chunk.nodes.push(node);
-        }
+        chunk.nodes = take_fitting(&mut self.nodes, |node| (&*node).into(), &mut bytes);
         while bytes < CHUNK_BYTES
             && let Some(service) = self.services.next()
         {

@@ -112,8 +112,8 @@ impl<K: Copy + Ord + Debug + Send + Sync + 'static> WatchRegistry<K> {
     pub(super) fn watch(this: &Arc<Self>, key: K) -> Watch {
         let mut receiver = this.entries.lock().entry(key).or_default().subscribe();
         receiver.mark_changed();
-        let (registry, watched) = (Arc::clone(this), key);
-        let unregister = Box::new(move || registry.unregister(watched));
+        let registry = Arc::clone(this);
+        let unregister = Box::new(move || registry.unregister(key));
         Watch { receiver: Some(receiver), seen: None, paused_until: None, unregister }
     }
 
@@ -180,15 +180,7 @@ impl Debug for Watch {
 impl Watch {
     /// Returns whether the object has changed since the last call. Does not wait.
     pub fn take(&mut self) -> bool {
-        let receiver = self.receiver.as_mut();
-        receiver.is_some_and(|receiver| {
-            receiver.has_changed().is_ok_and(|changed| {
-                changed && {
-                    receiver.mark_unchanged();
-                    true
-                }
-            })
-        })
+        self.receiver.as_mut().is_some_and(|receiver| receiver.borrow_and_update().has_changed())
     }
 
     /// Returns the tasks that changed since the last call. Call this before reading the state, so

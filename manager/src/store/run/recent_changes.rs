@@ -35,7 +35,7 @@ pub(super) struct RecentChanges {
 impl RecentChanges {
     /// Adds changed tasks.
     pub(super) fn add(&mut self, tasks: &[TaskId]) {
-        self.count += long(tasks.len());
+        self.count += tasks.len() as u64;
         self.last.extend(&tasks[tasks.len().saturating_sub(RECENT_MAX)..]);
         self.last.drain(..self.last.len().saturating_sub(RECENT_MAX));
     }
@@ -60,10 +60,6 @@ impl RecentChanges {
             None => ChangedTasks::Unknown,
         }
     }
-}
-
-fn long(count: usize) -> u64 {
-    u64::try_from(count).expect("a length fits 64 bits")
 }
 
 #[cfg(test)]

@@ -27,8 +27,8 @@ pub struct SnapshotReplaced;
 impl SnapshotReader {
     /// Creates a reader with a point-in-time view of the current state.
     pub(super) fn new(store: &Store) -> Self {
-        let frozen = store.inner.state.write().freeze();
-        let (id, index, head) = (frozen.id.clone(), frozen.index, HeadChunks::new(frozen));
+        let mut state = store.inner.state.write();
+        let (id, index, head) = (state.freeze(), state.index(), HeadChunks::new(&state));
         Self { store: store.clone(), id, index, head, next: Some(0) }
     }
 

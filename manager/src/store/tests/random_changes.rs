@@ -18,7 +18,7 @@ use skep_proto::model::{
 
 use super::super::chunk::{HeadChunks, StateBuilder, tasks};
 use super::super::fixture::{node, node_id, port, service, service_id, spec, status, task, task_id, transaction};
-use super::super::freeze::FrozenState;
+use super::super::freeze::FrozenId;
 use super::super::{Change, ChangedObjects, NodeUsage, ObservedStatus, State, TaskPlacement, Transaction, codec};
 use crate::api::service_progress::count_tasks;
 
@@ -284,13 +284,12 @@ fn recoded(transaction: &Transaction) -> Transaction {
     codec::decode(&codec::encode(std::slice::from_ref(transaction))).unwrap().remove(0).unwrap()
 }
 
-fn frozen_copy(state: &State, frozen: FrozenState) -> State {
+fn frozen_copy(state: &State, id: &FrozenId, (index, head): (u64, HeadChunks)) -> State {
     let mut builder = StateBuilder::default();
-    let (id, index) = (frozen.id.clone(), frozen.index);
-    HeadChunks::new(frozen).for_each(|chunk| builder.add(chunk).unwrap());
+    head.for_each(|chunk| builder.add(chunk).unwrap());
     let mut next = Some(0);
     while let Some(from) = next {
-        let (some, then) = state.frozen_tasks(&id, from, 2).unwrap();
+        let (some, then) = state.frozen_tasks(id, from, 2).unwrap();
         builder.add(tasks(&some)).unwrap();
         next = then;
     }
@@ -340,15 +339,17 @@ proptest! {
         };
         apply(&mut state, &first);
         let (at_first, first) = (contents(&state), state.freeze());
+        let first_head = (state.index(), HeadChunks::new(&state));
         apply(&mut state, &then);
         let (at_second, second) = (contents(&state), state.freeze());
+        let second_head = (state.index(), HeadChunks::new(&state));
         apply(&mut state, &last);
-        prop_assert_eq!(contents(&frozen_copy(&state, first.clone())), at_first);
-        drop(state.thaw(&first.id));
+        prop_assert_eq!(contents(&frozen_copy(&state, &first, first_head)), at_first);
+        drop(state.thaw(&first));
         apply(&mut state, &then);
-        prop_assert_eq!(contents(&frozen_copy(&state, second.clone())), at_second);
-        drop(state.thaw(&second.id));
-        prop_assert!(state.frozen_tasks(&second.id, 0, 2).is_none());
+        prop_assert_eq!(contents(&frozen_copy(&state, &second, second_head)), at_second);
+        drop(state.thaw(&second));
+        prop_assert!(state.frozen_tasks(&second, 0, 2).is_none());
         prop_assert_eq!(contents(&state), recounted(&state));
     }
 }
