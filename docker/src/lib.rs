@@ -13,7 +13,7 @@
 //!
 //! **Folders**
 //! - `request` parses the parts of a request, without I/O: version, path, query, filters and JSON.
-//! - [`model`] has the JSON bodies of requests and responses. The `skep` command uses them too.
+//! - `model` has the JSON bodies of requests and responses.
 //! - `call` has the input and the output of a handler: bodies, streams and hijacked connections.
 //! - `endpoint` has one function for each call, and the table of all paths.
 //! - [`build`] has the protocols of builds.
@@ -32,7 +32,7 @@ pub mod build;
 mod call;
 mod endpoint;
 mod error;
-pub mod model;
+mod model;
 mod node;
 mod request;
 mod server;

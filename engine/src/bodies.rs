@@ -2,10 +2,9 @@
 //! the crate of one of the two types.
 
 use serde_json::json;
-use skep_wire::bodies::{self, ExecInspect, HistoryItem, MountSummary, ProcessConfig, WaitError, Waited, rfc3339_s};
+use skep_wire::bodies::{self, ExecInspect, MountSummary, ProcessConfig, WaitError, Waited, rfc3339_s};
 
 use crate::container::{ExecDetails, MountKind, MountPoint, WaitedExit};
-use crate::image::ImageHistoryEntry;
 use crate::volume::{MoveMark, Volume};
 
 impl From<WaitedExit> for Waited {
@@ -55,19 +54,6 @@ impl From<Volume> for bodies::Volume {
                 MoveMark::Old { moved_to } => json!({"State": "old", "MovedTo": moved_to}),
             }),
             usage_data: None,
-        }
-    }
-}
-
-impl From<ImageHistoryEntry> for HistoryItem {
-    fn from(entry: ImageHistoryEntry) -> Self {
-        Self {
-            comment: entry.comment,
-            created: entry.created_s,
-            created_by: entry.created_by,
-            id: entry.id,
-            size: entry.size_bytes,
-            tags: Some(entry.tags).filter(|tags| !tags.is_empty()),
         }
     }
 }

@@ -7,7 +7,7 @@
 //! of users. So the same rules apply to all containers.
 //!
 //! Read next: [`container`] for the life of a container, [`volume`], [`network`], [`image`],
-//! [`registry`], and [`event`].
+//! and [`event`].
 
 mod bodies;
 pub mod container;
@@ -17,4 +17,11 @@ pub mod network;
 mod random;
 pub mod volume;
 
-pub use skep_image::registry;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// Returns the current time in Unix nanoseconds.
+#[must_use]
+pub fn now_ns() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+}

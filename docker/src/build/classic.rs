@@ -8,13 +8,14 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use skep_builder::{BuildError, BuildErrorKind, BuildEvent, NoCache, StepNumber, StepOutcome, WHOLE_BUILD};
+use skep_wire::build::session::UPLOAD_URL;
 
 use super::BuildOutput;
 use super::exporter::Export;
 use super::job::{BuildFailure, ClientBuild, event_queue};
 use super::options::FrontendOptions;
 use super::progress::Vertexes;
-use super::session::{SessionClient, UPLOAD_URL};
+use super::session::SessionClient;
 use crate::call::Call;
 use crate::endpoint::{Answer, blocking};
 use crate::error::HttpError;

@@ -10,6 +10,7 @@ use skep_builder::{
 };
 use skep_image::registry::PullProgress;
 use skep_image_reference::ImageReference;
+use skep_wire::build::session::{OUTPUT_KEY, WRITE_OUTPUT};
 use skep_wire::build::{BuildOutput, PUSHED, send_files};
 use tokio::sync::{mpsc, watch};
 use tonic::Status;
@@ -17,7 +18,7 @@ use tonic::Status;
 use super::exporter::Export;
 use super::options::FrontendOptions;
 use super::rpc::{CHUNK_BYTES, Rpc};
-use super::session::{OUTPUT_KEY, SessionClient, WRITE_OUTPUT};
+use super::session::SessionClient;
 use crate::call::ApiState;
 use crate::endpoint::blocking;
 use crate::error::HttpError;

@@ -30,12 +30,10 @@ mod progress;
 mod remote_files;
 mod rendezvous;
 mod rights;
-pub mod session;
+pub(crate) mod session;
 mod solve;
 
 pub(crate) use rendezvous::Rendezvous;
 pub(crate) use rights::BuildRights;
-pub use skep_wire::build::{
-    BuildOutput, BuildReport, CANCELLED, ClientDockerfile, NativeBuild, StoredFiles, rpc, send_files,
-};
-pub use skep_wire::build::{PUSHED, recorded_folder};
+pub use skep_wire::build::recorded_folder;
+pub(crate) use skep_wire::build::{BuildOutput, NativeBuild, StoredFiles, rpc};

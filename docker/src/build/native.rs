@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use skep_builder::{BuildEvent, DockerfileSource, ErrorLocation};
 use skep_proto::model::stack::NAMESPACE_LABEL;
+use skep_wire::build::session::REPORT;
 use skep_wire::build::{BuildReport, ClientDockerfile, NativeBuild, OWN_BASES};
 use tokio::sync::mpsc;
 
@@ -13,7 +14,7 @@ use super::options::FrontendOptions;
 use super::progress::Vertexes;
 use super::rights::BuildRights;
 use super::rpc::{RpcCaller, Transport};
-use super::session::{REPORT, SessionClient};
+use super::session::SessionClient;
 use crate::call::ApiState;
 
 /// Runs the build until it ends or the client disconnects.

@@ -8,8 +8,8 @@ use skep_builder::{BuildNetwork, BuildRequest, BuiltImage, ContextSource, Docker
 use skep_image::oci::Platform;
 use skep_proto::model::confine::{CONFINE_LABEL, ConfineMark};
 use skep_runtime::container::Ulimit;
+use skep_wire::build::session::UPLOAD_URL;
 
-use super::session::UPLOAD_URL;
 use crate::error::HttpError;
 use crate::model::{HostConfig, host_line, resources};
 

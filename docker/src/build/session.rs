@@ -14,9 +14,8 @@ use skep_builder::{BuildClient, BuildLimits, ClientFolder, ClusterBase, ClusterS
 use skep_image::oci::Platform;
 use skep_image::registry::Credentials;
 use skep_wire::build::FolderReceiver;
-pub use skep_wire::build::session::{
-    AGENT_KEY, CHECK_AGENT, FORWARD_AGENT, OUTPUT_KEY, READ_FOLDER, READ_LOGIN, READ_SECRET, READ_UPLOAD, REPORT,
-    UPLOAD_URL, WRITE_OUTPUT, folder_query,
+use skep_wire::build::session::{
+    AGENT_KEY, CHECK_AGENT, FORWARD_AGENT, READ_FOLDER, READ_LOGIN, READ_SECRET, READ_UPLOAD,
 };
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, mpsc};

@@ -14,7 +14,7 @@ use skep_proto::pb;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::machine::now_ns;
+use super::now_ns;
 use crate::CallMetadata;
 use crate::node::NodeInfo;
 
@@ -40,35 +40,23 @@ pub struct LimitedClient {
 }
 
 impl LimitedClient {
+    fn new(rights: ApiRights, actor: String, metadata: CallMetadata) -> Self {
+        let audience = TokenAudience::Deployers;
+        Self { rights, actor, metadata, token: None, source: None, audience, logins: BTreeMap::new() }
+    }
+
     /// Describes a task that reads through the channels of `source`. `metadata` must name the task.
     #[must_use]
     pub fn read_only(source: ChannelSource, metadata: CallMetadata) -> Self {
         let actor = format!("task:{}", metadata.get(TASK_HEADER));
-        let rights = ApiRights::of(ApiRole::Viewer);
-        Self {
-            rights,
-            actor,
-            metadata,
-            token: None,
-            source: Some(source),
-            audience: TokenAudience::Deployers,
-            logins: BTreeMap::new(),
-        }
+        Self { source: Some(source), ..Self::new(ApiRights::of(ApiRole::Viewer), actor, metadata) }
     }
 
     /// Describes the user of a token that the caller has authenticated.
     #[must_use]
     pub fn with_token(token: BearerToken, stored: &ApiToken, metadata: CallMetadata) -> Self {
-        let (rights, metadata) = (stored.rights.clone(), metadata.with_token(&token));
-        Self {
-            rights,
-            actor: stored.actor(),
-            metadata,
-            token: Some(token),
-            source: None,
-            audience: TokenAudience::Deployers,
-            logins: BTreeMap::new(),
-        }
+        let metadata = metadata.with_token(&token);
+        Self { token: Some(token), ..Self::new(stored.rights.clone(), stored.actor(), metadata) }
     }
 
     /// Takes away all calls that change the swarm, and the images that are not for committers.

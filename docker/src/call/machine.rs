@@ -4,7 +4,8 @@ use std::fs;
 use std::num::NonZero;
 use std::path::Path;
 use std::thread::available_parallelism;
-use std::time::SystemTime;
+
+use skep_engine::now_ns;
 
 use crate::model::MachineSummary;
 
@@ -32,12 +33,6 @@ pub(crate) fn read_machine(data_dir: &Path) -> MachineSummary {
         open_files: fs::read_dir("/proc/self/fd").map_or(0, Iterator::count),
         now_ns: now_ns(),
     }
-}
-
-/// Returns the current time in Unix nanoseconds.
-pub(crate) fn now_ns() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// Returns the value of `key` in the text of `/etc/os-release`. *Source:* os-release(5).

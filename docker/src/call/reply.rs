@@ -1,20 +1,20 @@
 //! HTTP responses to API calls.
 
-use std::pin::Pin;
-use std::task::{Context, Poll};
-
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use futures_util::{Stream, TryStreamExt};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
-use hyper::body::{Body, Frame, SizeHint};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::body::Frame;
 use serde::Serialize;
 
 use super::client::ClientConnection;
-use super::stream::{Interrupted, StreamReceiver};
+use super::stream::Interrupted;
 use crate::error::HttpError;
 
 /// Content type of JSON responses, and of streams with one JSON object per line.
-pub(super) const JSON: &str = "application/json";
+pub(crate) const JSON: &str = "application/json";
 const PLAIN: &str = "text/plain; charset=utf-8";
 
 /// The response to an API call.
@@ -26,7 +26,7 @@ pub(crate) struct Reply {
 
 enum Content {
     Whole(Bytes),
-    Stream(StreamReceiver),
+    Stream(ReplyBody),
     Hijack(Hijack),
 }
 
@@ -75,8 +75,12 @@ impl Reply {
         reply.with_header("content-type", kind)
     }
 
-    pub(super) fn stream(kind: &'static str, stream: StreamReceiver) -> Self {
-        let reply = Self { status: StatusCode::OK, headers: HeaderMap::new(), content: Content::Stream(stream) };
+    pub(super) fn stream(
+        kind: &'static str,
+        data: impl Stream<Item = Result<Bytes, Interrupted>> + Send + 'static,
+    ) -> Self {
+        let body = StreamBody::new(data.map_ok(Frame::data)).boxed_unsync();
+        let reply = Self { status: StatusCode::OK, headers: HeaderMap::new(), content: Content::Stream(body) };
         reply.with_header("content-type", kind)
     }
 
@@ -111,8 +115,8 @@ impl Reply {
     /// over the connection instead.
     pub(crate) fn into_response(self) -> Result<Response<ReplyBody>, Hijack> {
         let body = match self.content {
-            Content::Whole(content) => ReplyBody::Whole(content),
-            Content::Stream(stream) => ReplyBody::Stream(stream),
+            Content::Whole(content) => Full::new(content).map_err(|never| match never {}).boxed_unsync(),
+            Content::Stream(body) => body,
             Content::Hijack(takeover) => return Err(takeover),
         };
         let mut response = Response::new(body);
@@ -123,31 +127,4 @@ impl Reply {
 }
 
 /// The response body that is passed to hyper.
-pub(crate) enum ReplyBody {
-    Whole(Bytes),
-    Stream(StreamReceiver),
-}
-
-impl Body for ReplyBody {
-    type Data = Bytes;
-    type Error = Interrupted;
-
-    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Interrupted>>> {
-        match self.get_mut() {
-            Self::Whole(content) if content.is_empty() => Poll::Ready(None),
-            Self::Whole(content) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(content))))),
-            Self::Stream(stream) => stream.poll_next(context).map(|data| data.map(|data| data.map(Frame::data))),
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        matches!(self, Self::Whole(content) if content.is_empty())
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self {
-            Self::Whole(content) => SizeHint::with_exact(content.len() as u64),
-            Self::Stream(_) => SizeHint::default(),
-        }
-    }
-}
+pub(crate) type ReplyBody = UnsyncBoxBody<Bytes, Interrupted>;

@@ -4,11 +4,12 @@ use std::fmt;
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use serde::Serialize;
 use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
 
 use super::input::Call;
 use super::reply::{JSON, Reply};
@@ -90,21 +91,6 @@ impl Write for StreamWriter {
     }
 }
 
-/// The receiving end of a stream, from which hyper reads the response body.
-pub(crate) struct StreamReceiver {
-    first: Option<Result<Bytes, Interrupted>>,
-    rest: mpsc::Receiver<Result<Bytes, Interrupted>>,
-}
-
-impl StreamReceiver {
-    pub(super) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, Interrupted>>> {
-        match self.first.take() {
-            Some(first) => Poll::Ready(Some(first)),
-            None => self.rest.poll_recv(context),
-        }
-    }
-}
-
 fn channel() -> (StreamSender, mpsc::Receiver<Result<Bytes, Interrupted>>) {
     let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
     (StreamSender { sender, has_begun: Arc::default() }, receiver)
@@ -129,7 +115,7 @@ impl Call {
                 () = stop.cancelled() => {}
             }
         });
-        Reply::stream(kind, StreamReceiver { first: None, rest })
+        Reply::stream(kind, ReceiverStream::new(rest))
     }
 
     /// Like [`Self::stream`], but sends one JSON object per line, and responds only when the first
@@ -186,7 +172,7 @@ impl Call {
                 Err(HttpError::internal("the daemon has a bug and could not answer; its log has the details"))
             })?;
         }
-        Ok(Reply::stream(kind, StreamReceiver { first, rest }))
+        Ok(Reply::stream(kind, tokio_stream::iter(first).chain(ReceiverStream::new(rest))))
     }
 }
 

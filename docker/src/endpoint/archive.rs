@@ -2,10 +2,9 @@
 
 use http::StatusCode;
 use skep_engine::container::{CommitRequest, WriteFilesOptions};
-use skep_engine::image::changes;
 
 use super::Answer;
-use super::image::join_name;
+use super::image::name_and_config;
 use crate::call::{Call, Reply, StreamSender};
 use crate::error::HttpError;
 use crate::model::{ContainerBody, ContainerCommitted, FileChange, StoredRequest, path_header};
@@ -77,13 +76,7 @@ async fn commit(mut call: Call) -> Answer {
     let body: ContainerBody = call.json_or_default().await?;
     let (query, containers) = (&call.query, &call.api.config.containers);
     let container = containers.get(query.text("container"))?;
-    let name = match query.optional("repo") {
-        Some(repository) => join_name(repository, query.text("tag"))?,
-        None => String::new(),
-    };
-    let lines: Vec<String> = query.all("changes").flat_map(str::lines).map(str::to_owned).collect();
-    let config = changes::apply(StoredRequest::of(&container).image_config(&body), &lines)
-        .map_err(|error| HttpError::invalid(format!("failed to {error}")))?;
+    let (name, config) = name_and_config(query, StoredRequest::of(&container).image_config(&body))?;
     let request = CommitRequest {
         name,
         author: query.text("author").to_owned(),

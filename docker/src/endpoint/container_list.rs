@@ -81,7 +81,8 @@ async fn inspect(call: Call) -> Answer {
     let mut answer = with_confinement(container_inspect(&container, &config.settings), confinement);
     answer = with_paths(answer, &container, config.containers.runtime());
     if call.query.flag("size") {
-        answer = answer.with_size(config.containers.size_bytes(&container.id).await?);
+        let (writable, root) = config.containers.size_bytes(&container.id).await?;
+        (answer.size_rw, answer.size_root_fs) = (Some(writable), Some(root));
     }
     Ok(Reply::json(&answer))
 }

@@ -17,14 +17,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::Answer;
 use crate::call::{
-    AttachEnd, AttachOptions, Call, ClientConnection, Reply, attach, now_ns, open_websocket, websocket_head,
+    AttachEnd, AttachOptions, Call, ClientConnection, JSON, Reply, attach, now_ns, open_websocket, websocket_head,
 };
 use crate::error::HttpError;
 use crate::model::{StatsSample, Waited, container_stats, frame_header, log_details, log_text, stream_type};
 use crate::request::{ApiVersion, DetachKeys, Query, parse_event_time};
-
-/// Content type of streams with one JSON object per line.
-const JSON: &str = "application/json";
 
 /// Time between two samples of the resource usage.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

@@ -116,7 +116,7 @@ async fn resize(call: Call) -> Answer {
     if !containers.exec(&call.name)?.is_running {
         return Err(HttpError::internal("cannot resize a stopped container"));
     }
-    containers.resize_exec(&call.name, size).await?;
+    containers.resize_exec(&call.name, size)?;
     Ok(Reply::status(StatusCode::OK))
 }
 

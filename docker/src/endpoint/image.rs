@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use http::StatusCode;
-use skep_engine::image::Images;
-use skep_image::Image;
+use serde_json::json;
+use skep_engine::image::{Images, changes};
 use skep_image::oci::{CONFIG_TYPES, Platform};
+use skep_image::{Image, ImageConfig};
 use skep_image_reference::ImageReference;
 use skep_proto::pb::ImageScope;
 
@@ -15,9 +16,10 @@ use super::{Answer, blocking};
 use crate::call::{Call, Reply, now_ns};
 use crate::error::HttpError;
 use crate::model::{
-    DeletedItem, Distribution, DistributionDescriptor, DistributionPlatform, ErrorLine, HistoryItem, ImageFilter,
-    ImageInspect, ImageSummary, ImagesPruned, LIST_FILTERS, PRUNE_FILTERS, StreamLine, image_summary, unix_seconds,
+    DeletedItem, Distribution, DistributionDescriptor, DistributionPlatform, ErrorLine, ImageFilter, ImageInspect,
+    ImageSummary, ImagesPruned, LIST_FILTERS, PRUNE_FILTERS, image_summary,
 };
+use crate::request::Query;
 use crate::status::bad_reference;
 
 routes! {
@@ -54,6 +56,17 @@ pub(super) fn join_name(repository: &str, tag: &str) -> Result<String, HttpError
     }
 }
 
+/// Returns the name of a new image, which may be empty, and `config` with the requested changes.
+pub(super) fn name_and_config(query: &Query, config: ImageConfig) -> Result<(String, ImageConfig), HttpError> {
+    let name = match query.optional("repo") {
+        Some(repository) => join_name(repository, query.text("tag"))?,
+        None => String::new(),
+    };
+    let lines: Vec<String> = query.all("changes").flat_map(str::lines).map(str::to_owned).collect();
+    let config = changes::apply(config, &lines).map_err(|error| HttpError::invalid(format!("failed to {error}")))?;
+    Ok((name, config))
+}
+
 /// Returns the platform in the query parameter `platform`, which contains a JSON object.
 fn requested_platform(call: &Call) -> Result<Option<Platform>, HttpError> {
     let platform = call.query.optional("platform").map(serde_json::from_str).transpose();
@@ -77,7 +90,7 @@ fn container_counts(call: &Call) -> BTreeMap<String, usize> {
 }
 
 fn created_s(images: &Images, name: &str) -> Result<i64, HttpError> {
-    Ok(unix_seconds(&images.get(name)?.image.created))
+    Ok(images.get(name)?.image.created_s())
 }
 
 async fn list(call: Call) -> Answer {
@@ -105,7 +118,7 @@ async fn history(call: Call) -> Answer {
     check_platforms(&call, vec![call.name.clone()]).await?;
     let images = call.api.config.images.clone();
     let steps = blocking(move || images.history(&call.name)).await?;
-    Ok(Reply::json(&steps.into_iter().map(HistoryItem::from).collect::<Vec<_>>()))
+    Ok(Reply::json(&steps))
 }
 
 async fn tag(call: Call) -> Answer {
@@ -182,7 +195,7 @@ async fn load(mut call: Call) -> Answer {
         }
         lines.extend(loaded.left_out.iter().map(|reason| format!("Left out: {reason}\n")));
         for stream in lines {
-            if sender.send_json(&StreamLine { stream }).await.is_err() {
+            if sender.send_json(&json!({"stream": stream})).await.is_err() {
                 break;
             }
         }

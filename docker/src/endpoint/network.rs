@@ -75,7 +75,7 @@ impl FoundNetwork {
         match self {
             Self::Predefined(network) => {
                 let mtu = call.api.config.containers.runtime().network().settings().mtu;
-                predefined_network(*network, &call.api.config.settings, call.api.started_ns).with_mtu(mtu)
+                predefined_network(*network, &call.api.config.settings, call.api.started_ns, mtu)
             }
             Self::Created(network) => created_network(network),
         }

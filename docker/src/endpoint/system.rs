@@ -1,5 +1,6 @@
 //! API endpoints about the daemon itself, for example for `docker info`.
 
+use serde_json::json;
 use skep_engine::container::ContainerState;
 use skep_image::ImageError;
 use skep_wire::registry::registry_name;
@@ -7,9 +8,7 @@ use skep_wire::registry::registry_name;
 use super::{Answer, blocking, container_list, image, volume};
 use crate::call::{Call, Reply, now_ns, read_machine};
 use crate::error::HttpError;
-use crate::model::{
-    AuthConfig, AuthReply, DiskUsage, Info, MachineSummary, NodeDiskUsage, ObjectCounts, VersionSummary,
-};
+use crate::model::{AuthConfig, DiskUsage, Info, MachineSummary, NodeDiskUsage, ObjectCounts, VersionSummary};
 use crate::node::{DaemonSettings, SwarmStatus};
 use crate::request::credentials_of;
 
@@ -116,5 +115,5 @@ async fn log_in(mut call: Call) -> Answer {
     let credentials = credentials_of(auth);
     let credentials = credentials.ok_or_else(|| HttpError::invalid("a user name and a password are required"))?;
     let token = call.api.config.images.registries().log_in_for_token(&registry, &credentials).await?;
-    Ok(Reply::json(&AuthReply { identity_token: token.unwrap_or_default(), status: "Login Succeeded" }))
+    Ok(Reply::json(&json!({"IdentityToken": token.unwrap_or_default(), "Status": "Login Succeeded"})))
 }

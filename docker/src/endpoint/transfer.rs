@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use skep_engine::image::changes;
 use skep_image::ImageConfig;
 use skep_image::oci::Platform;
 use skep_image::registry::{PullProgress, PullRequest, RegistryError};
@@ -10,7 +9,7 @@ use skep_image_reference::ImageReference;
 use tokio::sync::watch;
 use tokio::time::Duration;
 
-use super::image::{check_platforms, join_name, parse_name};
+use super::image::{check_platforms, join_name, name_and_config, parse_name};
 use super::{Answer, blocking};
 use crate::call::{Call, Reply, StreamSender};
 use crate::error::HttpError;
@@ -113,13 +112,7 @@ async fn import(mut call: Call) -> Answer {
         }
     }
     check_import_platform(call.query.text("platform"))?;
-    let name = match call.query.optional("repo") {
-        Some(repository) => join_name(repository, call.query.text("tag"))?,
-        None => String::new(),
-    };
-    let lines: Vec<String> = call.query.all("changes").flat_map(str::lines).map(str::to_owned).collect();
-    let config = changes::apply(ImageConfig::default(), &lines)
-        .map_err(|error| HttpError::invalid(format!("failed to {error}")))?;
+    let (name, config) = name_and_config(&call.query, ImageConfig::default())?;
     let (images, mut archive) = (call.api.config.images.clone(), call.archive_body());
     let comment = call.query.text("message").to_owned();
     let image = blocking(move || images.import(&mut archive, &name, config, &comment)).await?;

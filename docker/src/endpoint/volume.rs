@@ -12,13 +12,10 @@ use super::{Answer, blocking};
 use crate::call::{Call, Reply};
 use crate::error::HttpError;
 use crate::model::{
-    VOLUME_FILTERS, Volume, VolumeCreate, VolumeList, VolumePruneReport, VolumeSnapshotReport, is_prunable,
+    TASK_LABEL, VOLUME_FILTERS, Volume, VolumeCreate, VolumeList, VolumePruneReport, VolumeSnapshotReport, is_prunable,
     wants_volume,
 };
 use crate::request::ApiVersion;
-
-/// The label that marks the containers of swarm tasks.
-const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 routes! {
     GET "/volumes" => list,

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::{Map, Value, json};
-use skep_engine::image::ImageDetails;
-use skep_image::Image;
+use skep_image::{Image, StoredImage};
 use skep_wire::bodies::ImageSummary;
 
 use crate::request::{ApiVersion, rfc3339_s};
@@ -18,6 +17,7 @@ const OLD_CONFIG_FIELDS: [&str; 9] =
 /// Creates the summary of an image. `containers` is the number of containers that use the
 /// image.
 pub(crate) fn image_summary(version: ApiVersion, image: Image, containers: usize) -> ImageSummary {
+    let created = image.created_s();
     let (mut tags, mut digests) = (Some(image.references), Some(image.repo_digests));
     let is_empty = |list: &Option<Vec<String>>| list.as_ref().is_none_or(Vec::is_empty);
     if version < ApiVersion(1, 43) {
@@ -29,7 +29,7 @@ pub(crate) fn image_summary(version: ApiVersion, image: Image, containers: usize
     }
     ImageSummary {
         containers: if version < ApiVersion(1, 51) { -1 } else { i64::try_from(containers).unwrap_or(i64::MAX) },
-        created: unix_seconds(&image.created),
+        created,
         id: image.id,
         labels: Some(image.config.labels).filter(|labels| !labels.is_empty()),
         parent_id: image.parent,
@@ -39,12 +39,6 @@ pub(crate) fn image_summary(version: ApiVersion, image: Image, containers: usize
         size: image.size_bytes,
         virtual_size: (version < ApiVersion(1, 44)).then_some(image.size_bytes),
     }
-}
-
-/// Converts the creation time of an image to Unix seconds. Returns 0 if the image has no valid
-/// time.
-pub(crate) fn unix_seconds(time: &str) -> i64 {
-    time.parse::<jiff::Timestamp>().map_or(0, jiff::Timestamp::as_second)
 }
 
 /// The detailed description of an image for `docker image inspect`.
@@ -66,18 +60,11 @@ pub(crate) struct ImageInspect {
     size: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     virtual_size: Option<u64>,
-    graph_driver: GraphDriver,
+    graph_driver: Value,
     #[serde(rename = "RootFS")]
     root_fs: RootFs,
-    metadata: Metadata,
+    metadata: Value,
     config: Value,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct GraphDriver {
-    data: BTreeMap<&'static str, String>,
-    name: &'static str,
 }
 
 #[derive(Debug, Serialize)]
@@ -87,15 +74,9 @@ struct RootFs {
     layers: Vec<String>,
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Metadata {
-    last_tag_time: String,
-}
-
 impl ImageInspect {
-    pub(crate) fn new(version: ApiVersion, details: ImageDetails) -> Self {
-        let ImageDetails { image, config, layer_digests, tagged_s } = details;
+    pub(crate) fn new(version: ApiVersion, details: StoredImage) -> Self {
+        let StoredImage { image, config, layers, tagged_s, .. } = details;
         let text = |key: &str| config.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
         let comment = config.get("history").and_then(Value::as_array).and_then(|steps| steps.last()?.get("comment"));
         let directories: Vec<String> = image.layers.iter().rev().map(|path| path.display().to_string()).collect();
@@ -116,9 +97,9 @@ impl ImageInspect {
             os: image.os,
             size: image.size_bytes,
             virtual_size: (version < ApiVersion(1, 44)).then_some(image.size_bytes),
-            graph_driver: GraphDriver { data: data.collect(), name: "overlay2" },
-            root_fs: RootFs { r#type: "layers", layers: layer_digests },
-            metadata: Metadata { last_tag_time: rfc3339_s(tagged_s) },
+            graph_driver: json!({"Data": BTreeMap::from_iter(data), "Name": "overlay2"}),
+            root_fs: RootFs { r#type: "layers", layers: layers.iter().map(|(layer, _)| layer.to_string()).collect() },
+            metadata: json!({"LastTagTime": rfc3339_s(tagged_s)}),
             config: container_defaults(version, config.get("config").and_then(Value::as_object)),
             id: image.id,
         }
@@ -192,7 +173,7 @@ mod tests {
         let version = ApiVersion(1, 51);
         let summary = serde_json::to_value(image_summary(version, image.clone(), 0)).unwrap();
         assert_eq!(summary["ParentId"], "sha256:1");
-        let details = ImageDetails { image, config: Value::Null, layer_digests: Vec::new(), tagged_s: 0 };
+        let details = StoredImage { image, config: Value::Null, history: Vec::new(), layers: Vec::new(), tagged_s: 0 };
         assert_eq!(serde_json::to_value(ImageInspect::new(version, details)).unwrap()["Parent"], "sha256:1");
     }
 }

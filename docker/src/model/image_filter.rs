@@ -4,7 +4,6 @@ use skep_image::Image;
 use skep_image_reference::ImageReference;
 use skep_wire::build::pattern::Wildcard;
 
-use super::image::unix_seconds;
 use crate::error::HttpError;
 use crate::request::{Filters, parse_moment};
 
@@ -55,7 +54,7 @@ impl ImageFilter {
 
     /// Returns whether an image matches the label and creation time filters.
     pub(crate) fn allows(&self, image: &Image) -> bool {
-        let created = unix_seconds(&image.created);
+        let created = image.created_s();
         self.filters.allows_labels(&image.config.labels)
             && self.before_s.is_none_or(|before| created < before)
             && self.since_s.is_none_or(|since| created > since)

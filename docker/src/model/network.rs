@@ -17,7 +17,7 @@ use crate::request::{Filters, rfc3339_ns};
 pub(crate) const NETWORK_FILTERS: [&str; 8] = ["dangling", "driver", "id", "label", "label!", "name", "scope", "type"];
 
 /// MTU of the bridge in bytes.
-const MTU: &str = "1500";
+const MTU: u32 = 1500;
 
 /// A network that every machine has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,8 +69,15 @@ pub(crate) fn endpoint_id(container: &str, network: &str) -> String {
     Digest::of(format!("endpoint {container} {network}").as_bytes()).hex().to_owned()
 }
 
-/// Describes a predefined network. `created_ns` is the start time of the daemon.
-pub(crate) fn predefined_network(network: Predefined, settings: &DaemonSettings, created_ns: u64) -> NetworkResource {
+/// Describes a predefined network. `created_ns` is the start time of the daemon. `mtu` is set if
+/// the operator has chosen one.
+pub(crate) fn predefined_network(
+    network: Predefined,
+    settings: &DaemonSettings,
+    created_ns: u64,
+    mtu: Option<u32>,
+) -> NetworkResource {
+    let mtu = mtu.unwrap_or(MTU).to_string();
     let address = settings.bridge_address;
     let (subnet, gateway) = (address.trunc().to_string(), address.addr().to_string());
     let config = vec![IpamConfig { subnet, gateway, ..IpamConfig::default() }];
@@ -80,7 +87,7 @@ pub(crate) fn predefined_network(network: Predefined, settings: &DaemonSettings,
         ("com.docker.network.bridge.enable_ip_masquerade", "true"),
         ("com.docker.network.bridge.host_binding_ipv4", "0.0.0.0"),
         ("com.docker.network.bridge.name", &settings.bridge_name),
-        ("com.docker.network.driver.mtu", MTU),
+        ("com.docker.network.driver.mtu", &mtu),
     ];
     let is_bridge = network == Predefined::Bridge;
     let options = options.into_iter().filter(|_| is_bridge).map(|(key, value)| (key.to_owned(), value.to_owned()));

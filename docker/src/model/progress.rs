@@ -78,12 +78,6 @@ impl LayerLines {
     }
 }
 
-/// A line with text for the user, for example about a loaded image.
-#[derive(Debug, Serialize)]
-pub(crate) struct StreamLine {
-    pub(crate) stream: String,
-}
-
 /// The last line of a push.
 #[derive(Debug, Serialize)]
 pub(crate) struct PushedLine {

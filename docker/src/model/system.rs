@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::swarm::cluster::Swarm;
 use crate::node::{DaemonSettings, SwarmStatus};
@@ -35,7 +36,7 @@ pub(crate) struct MachineSummary {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct VersionSummary {
-    platform: PlatformName,
+    platform: Value,
     components: [Component; 2],
     version: &'static str,
     api_version: String,
@@ -47,12 +48,6 @@ pub(crate) struct VersionSummary {
     arch: &'static str,
     kernel_version: String,
     build_time: &'static str,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct PlatformName {
-    name: &'static str,
 }
 
 #[derive(Debug, Serialize)]
@@ -75,7 +70,7 @@ impl VersionSummary {
             ("Os", "linux".to_owned()),
         ]);
         Self {
-            platform: PlatformName { name: "Skep" },
+            platform: json!({"Name": "Skep"}),
             components: [
                 Component { name: "Engine", version: SERVER_VERSION, details },
                 Component { name: "Skep", version: env!("CARGO_PKG_VERSION"), details: BTreeMap::new() },
@@ -157,7 +152,7 @@ pub(crate) struct Info {
     os_type: &'static str,
     architecture: &'static str,
     index_server_address: &'static str,
-    registry_config: RegistryConfig,
+    registry_config: Value,
     #[serde(rename = "NCPU")]
     cpus: usize,
     #[serde(rename = "MemTotal")]
@@ -171,18 +166,18 @@ pub(crate) struct Info {
     labels: Vec<String>,
     experimental_build: bool,
     server_version: &'static str,
-    runtimes: BTreeMap<&'static str, OciRuntime>,
+    runtimes: Value,
     default_runtime: &'static str,
     swarm: Swarm,
     live_restore_enabled: bool,
     isolation: &'static str,
     init_binary: &'static str,
-    containerd_commit: Commit,
-    runc_commit: Commit,
-    init_commit: Commit,
+    containerd_commit: Value,
+    runc_commit: Value,
+    init_commit: Value,
     security_options: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    firewall_backend: Option<FirewallBackend>,
+    firewall_backend: Option<Value>,
     #[serde(rename = "CDISpecDirs")]
     cdi_spec_dirs: Vec<String>,
     warnings: Option<Vec<String>>,
@@ -205,58 +200,20 @@ const PLUGINS: Plugins = Plugins {
 };
 
 /// Returns the drivers of a node, as `Engine.Plugins` lists them.
-pub(crate) fn node_plugins() -> serde_json::Value {
+pub(crate) fn node_plugins() -> Value {
     let kinds = [("Log", &PLUGINS.log[..]), ("Network", &PLUGINS.network[..]), ("Volume", &PLUGINS.volume[..])];
     let plugins = kinds.into_iter().flat_map(|(kind, names)| names.iter().map(move |name| (kind, name)));
-    plugins.map(|(kind, name)| serde_json::json!({"Type": kind, "Name": name})).collect()
+    plugins.map(|(kind, name)| json!({"Type": kind, "Name": name})).collect()
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct RegistryConfig {
-    index_configs: BTreeMap<&'static str, IndexConfig>,
-    #[serde(rename = "InsecureRegistryCIDRs")]
-    insecure_registry_cidrs: Vec<String>,
-    mirrors: Option<Vec<String>>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct IndexConfig {
-    mirrors: Vec<String>,
-    name: &'static str,
-    official: bool,
-    secure: bool,
-}
-
-impl RegistryConfig {
-    fn new(settings: &DaemonSettings) -> Self {
-        let mirrors = settings.registry_mirrors.clone();
-        let hub = IndexConfig { mirrors: mirrors.clone(), name: "docker.io", official: true, secure: true };
-        let networks = settings.insecure_registries.iter().filter(|entry| entry.contains('/')).cloned();
-        Self {
-            index_configs: BTreeMap::from([("docker.io", hub)]),
-            insecure_registry_cidrs: networks.chain(["::1/128", "127.0.0.0/8"].map(str::to_owned)).collect(),
-            mirrors: Some(mirrors).filter(|mirrors| !mirrors.is_empty()),
-        }
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct OciRuntime {
-    path: &'static str,
-}
-
-#[derive(Debug, Default, Serialize)]
-struct Commit {
-    #[serde(rename = "ID")]
-    id: &'static str,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct FirewallBackend {
-    driver: &'static str,
+fn registry_config(settings: &DaemonSettings) -> Value {
+    let mirrors = &settings.registry_mirrors;
+    let networks = settings.insecure_registries.iter().map(String::as_str).filter(|entry| entry.contains('/'));
+    json!({
+        "IndexConfigs": {"docker.io": {"Mirrors": mirrors, "Name": "docker.io", "Official": true, "Secure": true}},
+        "InsecureRegistryCIDRs": Vec::from_iter(networks.chain(["::1/128", "127.0.0.0/8"])),
+        "Mirrors": Some(mirrors).filter(|mirrors| !mirrors.is_empty()),
+    })
 }
 
 impl Info {
@@ -305,7 +262,7 @@ impl Info {
             os_type: "linux",
             architecture: std::env::consts::ARCH,
             index_server_address: DOCKER_HUB_KEY,
-            registry_config: RegistryConfig::new(settings),
+            registry_config: registry_config(settings),
             cpus: machine.cpus,
             memory_bytes: machine.memory_bytes,
             generic_resources: None,
@@ -317,17 +274,17 @@ impl Info {
             labels: settings.labels.clone(),
             experimental_build: false,
             server_version: SERVER_VERSION,
-            runtimes: BTreeMap::from([("skep", OciRuntime { path: "skep" })]),
+            runtimes: json!({"skep": {"path": "skep"}}),
             default_runtime: "skep",
             swarm: Swarm::new(swarm),
             live_restore_enabled: true,
             isolation: "",
             init_binary: "",
-            containerd_commit: Commit::default(),
-            runc_commit: Commit::default(),
-            init_commit: Commit::default(),
+            containerd_commit: json!({"ID": ""}),
+            runc_commit: json!({"ID": ""}),
+            init_commit: json!({"ID": ""}),
             security_options: security_options.map(str::to_owned).collect(),
-            firewall_backend: (version >= ApiVersion(1, 49)).then_some(FirewallBackend { driver: "nftables" }),
+            firewall_backend: (version >= ApiVersion(1, 49)).then(|| json!({"Driver": "nftables"})),
             cdi_spec_dirs: Vec::new(),
             warnings: (!has_cgroups).then(|| vec![warning.to_owned()]),
         }
@@ -352,12 +309,4 @@ impl Info {
     pub(crate) fn with_log_driver(self, name: &str) -> Self {
         Self { logging_driver: name.to_owned(), ..self }
     }
-}
-
-/// The response body of `/auth`.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct AuthReply {
-    pub(crate) identity_token: String,
-    pub(crate) status: &'static str,
 }

@@ -168,14 +168,6 @@ impl<'de> Deserializer<'de> for Lenient {
     }
 }
 
-impl<'de> IntoDeserializer<'de, WrongValue> for Lenient {
-    type Deserializer = Self;
-
-    fn into_deserializer(self) -> Self {
-        self
-    }
-}
-
 /// Returns the fields that the struct expects, with the names spelled as in the struct. Null fields
 /// are skipped. If several JSON keys differ only in case, the exact match is used.
 fn known_fields(fields: serde_json::Map<String, Value>, names: &[&str]) -> BTreeMap<String, Value> {

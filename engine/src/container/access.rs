@@ -4,7 +4,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use skep_runtime::container::{Mount, command};
+use skep_runtime::container::command;
+use skep_runtime::files::ContainerFiles;
 use skep_runtime::{ContainerStatus, Runtime};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedMutexGuard, OwnedRwLockReadGuard, OwnedRwLockWriteGuard};
@@ -19,20 +20,9 @@ use crate::random::random_id;
 /// The locations of a container's files. While this value exists, a stopped container cannot be
 /// started.
 #[derive(Debug)]
-pub struct FoundFiles {
-    /// Host PID of the container's first process. `/proc/PID/root` shows the container's files with
-    /// all mounts. `None` if the container has no process.
-    pub pid: Option<u32>,
-    /// Directory that contains the writable layer.
-    pub home: PathBuf,
-    /// Directories of the unpacked layers of the image, lowest first.
-    pub layers: Vec<PathBuf>,
-    /// Volumes and other mounts. A mount at `/srv` comes before a mount at `/srv/data`.
-    pub mounts: Vec<Mount>,
-    /// The container's working directory. Set only if the container was never started.
-    pub workdir: Option<String>,
-    /// Whether the root filesystem is read-only.
-    pub is_read_only: bool,
+pub(super) struct FoundFiles {
+    /// The locations without the base layer, which only the runtime knows.
+    pub(super) files: ContainerFiles,
     reservation: FilesReservation,
 }
 
@@ -97,19 +87,11 @@ impl FoundFiles {
 
 impl Containers {
     /// Finds the files of a container. If the container does not run, also mounts its volumes.
+    /// An access of a client does not prevent a start.
     ///
     /// # Errors
     /// If there is no such container, if it is being removed, or if its writable layer was deleted.
-    pub(crate) async fn find_files(&self, reference: &str) -> Result<FoundFiles, ContainerError> {
-        self.find_files_for(reference, FilesAccess::Own).await
-    }
-
-    /// Like [`Self::find_files`], but an access of a client does not prevent a start.
-    pub(super) async fn find_files_for(
-        &self,
-        reference: &str,
-        access: FilesAccess,
-    ) -> Result<FoundFiles, ContainerError> {
+    pub(super) async fn find_files(&self, reference: &str, access: FilesAccess) -> Result<FoundFiles, ContainerError> {
         let container = self.engine.find(reference)?;
         let (mut locks, layer) = (FilesLocks::default(), Arc::clone(&container.transfers.layer));
         // Wait for other clients first, so that a stalled client never delays a change.
@@ -156,15 +138,16 @@ impl Containers {
             FilesReservation { engine: Arc::clone(&self.engine), volume_user, tokio: Handle::current(), locks };
         let (reservation, volume_dirs) = self.engine.complete(reservation.mount(record.volume_names())).await?;
         let volume_dirs = volume_dirs.unwrap_or_else(|| record.volume_dirs.clone());
-        Ok(FoundFiles {
+        let files = ContainerFiles {
+            base: PathBuf::new(),
             pid: Some(run.pid).filter(|pid| has_process && *pid != 0),
             home,
             workdir: is_new.then(|| command::workdir(&record.config.spec, &image.config)),
             layers: image.layers,
             mounts: self.engine.redirected(&record, record.run_spec(None, volume_dirs).mounts),
             is_read_only: record.config.spec.read_only,
-            reservation,
-        })
+        };
+        Ok(FoundFiles { files, reservation })
     }
 
     /// Deletes the writable layer of a transient container whose program has ended. The log and the

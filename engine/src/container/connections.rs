@@ -8,6 +8,7 @@ use skep_runtime::{ContainerInfo, ContainerSpec, RuntimeError};
 
 use super::containers::Containers;
 use super::engine::Engine;
+use super::error::invalid;
 use super::instance::{Container, RunStage};
 use crate::container::networks::{add_link, dns_names};
 use crate::container::record::Record;
@@ -114,7 +115,7 @@ impl Engine {
         if old.config.spec.namespaces.network == NetworkMode::None {
             let reason =
                 "container cannot be connected to multiple networks with one of the networks in private (none) mode";
-            return Err(invalid(reason.to_owned()));
+            return Err(invalid(reason));
         }
         self.complete_request(&mut request)?;
         let is_on_it = container.current().run.endpoints.iter().any(|endpoint| request.is_for(endpoint.network()));
@@ -123,7 +124,7 @@ impl Engine {
             return Err(NetworksError::Connected { container: old.name, name: request.network }.into());
         }
         if request.network == DEFAULT_NETWORK && !request.links.is_empty() {
-            return Err(invalid("links on the network bridge can only be set when a container is created".to_owned()));
+            return Err(invalid("links on the network bridge can only be set when a container is created"));
         }
         requests.push(request.clone());
         let connected = async {
@@ -180,11 +181,11 @@ impl Engine {
         self.check_not_removed(container, action)?;
         let record = container.current().record.clone();
         if record.has_early_run() {
-            return Err(invalid("the container belongs to a service; change the networks of the service".to_owned()));
+            return Err(invalid("the container belongs to a service; change the networks of the service"));
         }
         if matches!(record.config.spec.namespaces.network, NetworkMode::Host | NetworkMode::Container(_)) {
             let reason = "container sharing network namespace with another container or host cannot be connected to any other network";
-            return Err(invalid(reason.to_owned()));
+            return Err(invalid(reason));
         }
         let requests = record.config.network_requests();
         Ok((record, requests))
@@ -261,10 +262,6 @@ fn with_networks(record: &Record, requests: Vec<NetworkRequest>) -> Record {
     let config = Arc::make_mut(&mut record.config);
     (config.spec.namespaces.network, config.networks) = (NetworkMode::Bridge, Some(requests));
     record
-}
-
-fn invalid(reason: String) -> ContainerError {
-    ContainerError::Invalid { reason }
 }
 
 #[cfg(test)]

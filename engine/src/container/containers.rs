@@ -8,9 +8,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use skep_common::task::blocking;
 use skep_runtime::Runtime;
-use skep_runtime::container::{
-    ExecSpec, LogTarget, ProcessInfo, ProgramStreams, ResourceUsage, StreamSelection, TerminalSize,
-};
+use skep_runtime::container::{LogTarget, ProcessInfo, ProgramStreams, ResourceUsage, StreamSelection, TerminalSize};
 use skep_runtime::lifecycle::Hold;
 use skep_runtime::lifecycle::read_logs;
 use skep_runtime::logs::{LogLine, LogQuery};
@@ -23,7 +21,7 @@ use super::exec_programs::check_running;
 use super::instance::{Awaited, Container, RunStage};
 use super::machine::{LocalMachine, MachineAccess};
 use super::record_files::RecordStore;
-use crate::container::{ContainerDetails, ContainerError, ContainerState, ExecDetails, NewContainer, WaitedExit};
+use crate::container::{ContainerDetails, ContainerError, ContainerState, NewContainer, WaitedExit};
 use crate::event::Events;
 use crate::network::Networks;
 use crate::volume::Volumes;
@@ -292,7 +290,7 @@ impl Containers {
     /// If the container is not running or has no terminal.
     pub async fn resize(&self, reference: &str, size: TerminalSize) -> Result<(), ContainerError> {
         let container = self.running(reference, "set the terminal size of")?;
-        self.engine.machine.resize(&container.id, size).await?;
+        self.runtime().resize(&container.id, size).await?;
         let attributes = [("height", size.rows.to_string()), ("width", size.columns.to_string())];
         self.publish_event(reference, "resize", &attributes)
     }
@@ -324,7 +322,7 @@ impl Containers {
     /// If the container is not running.
     pub async fn processes(&self, reference: &str) -> Result<Vec<ProcessInfo>, ContainerError> {
         let container = self.running(reference, "list the processes of")?;
-        let processes = self.engine.machine.processes(&container.id).await?;
+        let processes = self.runtime().processes(&container.id).await?;
         self.publish_event(reference, "top", &[])?;
         Ok(processes)
     }
@@ -336,7 +334,7 @@ impl Containers {
     pub async fn usage(&self, reference: &str) -> Result<ResourceUsage, ContainerError> {
         let container = self.engine.find(reference)?;
         let is_running = container.current().run.stage == RunStage::Running;
-        if is_running { Ok(self.engine.machine.usage(&container.id).await?) } else { Ok(ResourceUsage::default()) }
+        if is_running { Ok(self.runtime().usage(&container.id).await?) } else { Ok(ResourceUsage::default()) }
     }
 
     /// Returns the container if it runs or is paused.
@@ -346,58 +344,5 @@ impl Containers {
             Ok(()) | Err(ContainerError::Paused { .. }) => Ok(container),
             Err(error) => Err(error),
         }
-    }
-
-    /// Prepares an exec program for a running container, as `docker exec` does. Returns the
-    /// id for [`Self::start_exec`].
-    ///
-    /// # Errors
-    /// If the container is not running or is paused, or if there is no command.
-    pub fn create_exec(
-        &self,
-        reference: &str,
-        spec: ExecSpec,
-        attached: StreamSelection,
-    ) -> Result<String, ContainerError> {
-        self.engine.create_exec(self.engine.find(reference)?, spec, attached)
-    }
-
-    /// Checks that [`Self::start_exec`] can start a program now. Returns the state of the program.
-    ///
-    /// # Errors
-    /// If the program was already started, or if the container is paused or not running.
-    pub fn startable_exec(&self, id: &str) -> Result<ExecDetails, ContainerError> {
-        self.engine.check_startable(id)?;
-        self.engine.exec(id)
-    }
-
-    /// Starts a program that [`Self::create_exec`] has prepared. If `detach` is set, returns no
-    /// streams.
-    ///
-    /// # Errors
-    /// If the program was already started or cannot be executed, or the container is not running.
-    pub async fn start_exec(
-        &self,
-        id: &str,
-        detach: bool,
-        size: Option<TerminalSize>,
-    ) -> Result<ProgramStreams, ContainerError> {
-        self.engine.complete(self.engine().start_exec(id.to_owned(), detach, size)).await
-    }
-
-    /// Returns the state of a program that [`Self::create_exec`] has prepared.
-    ///
-    /// # Errors
-    /// If no program has this id.
-    pub fn exec(&self, id: &str) -> Result<ExecDetails, ContainerError> {
-        self.engine.exec(id)
-    }
-
-    /// Sets the terminal size of a program that [`Self::create_exec`] has prepared.
-    ///
-    /// # Errors
-    /// If the program is not running or has no terminal.
-    pub async fn resize_exec(&self, id: &str, size: TerminalSize) -> Result<(), ContainerError> {
-        self.engine.resize_exec(id, size)
     }
 }

@@ -18,6 +18,7 @@ use crate::container::record::{RECORD_VERSION, Record};
 use crate::container::{
     ContainerConfig, ContainerDetails, ContainerError, NewContainer, VolumeMount, defaults, mounts, name,
 };
+use crate::image::changes;
 use crate::random::{random, random_id};
 
 /// Maximum number of attempts to generate an unused name. If all attempts fail, the container's id
@@ -97,7 +98,7 @@ impl Engine {
             id: id.as_str().to_owned(),
             image_id: image.id.clone(),
             command: command::command(&config.spec, &image.config),
-            shell: defaults::shell(&image.config),
+            shell: changes::shell(&image.config),
             stop_signal: defaults::stop_signal(&config, &image.config)?,
             anonymous_volumes,
             created_ns: self.now_ns(),

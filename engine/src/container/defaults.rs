@@ -9,7 +9,6 @@ use skep_runtime::security::CapabilitySet;
 use skep_runtime::{Protocol, PublishedPort, RuntimeError};
 
 use super::{ContainerConfig, ContainerError, RestartPolicy, health};
-use crate::image::changes::SHELL;
 
 /// Adds the labels, the exposed ports and the health check of the image. Publishes all exposed
 /// ports if `publish_all` is set.
@@ -24,12 +23,6 @@ pub(super) fn add(config: &mut ContainerConfig, image: &ImageConfig) {
         publish_exposed(config);
     }
     config.health = health::merged(config.health.take(), image.health.as_ref());
-}
-
-/// Returns the image's shell and the shell's arguments, for example `/bin/sh -c`. The caller
-/// appends the command line.
-pub(super) fn shell(image: &ImageConfig) -> Vec<String> {
-    if image.shell.is_empty() { SHELL.map(str::to_owned).to_vec() } else { image.shell.clone() }
 }
 
 /// Publishes each exposed port that is not published yet. The runtime later chooses a free port of

@@ -133,3 +133,7 @@ pub enum ContainerError {
     #[error(transparent)]
     File(#[from] skep_common::disk::FileError),
 }
+
+pub(super) fn invalid(reason: impl Into<String>) -> ContainerError {
+    ContainerError::Invalid { reason: reason.into() }
+}

@@ -11,9 +11,10 @@ use tokio::sync::watch;
 
 use super::checks::exec_action;
 use super::engine::Engine;
+use super::error::invalid;
 use super::instance::Container;
 use crate::container::execs::{ExecEntry, ExecStage};
-use crate::container::{ContainerError, ContainerState, ExecDetails};
+use crate::container::{ContainerError, ContainerState, Containers, ExecDetails};
 use crate::random::random_id;
 
 /// Exit code of an exec program that was killed, for example because the container ended.
@@ -39,15 +40,19 @@ pub(super) struct ExecState {
     terminal: Option<OwnedFd>,
 }
 
-impl Engine {
-    /// Prepares a program for a running container. Returns the id of the new [`Exec`].
-    pub(super) fn create_exec(
+impl Containers {
+    /// Prepares an exec program for a running container, as `docker exec` does. Returns the
+    /// id for [`Self::start_exec`].
+    ///
+    /// # Errors
+    /// If the container is not running or is paused, or if there is no command.
+    pub fn create_exec(
         &self,
-        container: Arc<Container>,
+        reference: &str,
         spec: ExecSpec,
         attached: StreamSelection,
     ) -> Result<String, ContainerError> {
-        let invalid = |reason: &str| ContainerError::Invalid { reason: reason.to_owned() };
+        let container = self.engine.find(reference)?;
         if spec.command.is_empty() {
             return Err(invalid("there is no command; give the program to run in the container"));
         }
@@ -58,18 +63,83 @@ impl Engine {
         let entry = ExecEntry {
             container: container_id,
             stage: ExecStage::Prepared,
-            created_ns: self.now_ns(),
+            created_ns: self.engine.now_ns(),
             value: exec.into(),
         };
-        if !self.execs.lock().insert(id.clone(), entry) {
+        if !self.engine.execs.lock().insert(id.clone(), entry) {
             return Err(invalid("too many programs run in the containers of this machine; end some of them first"));
         }
-        self.publish_exec(&container, &action, &id, None);
+        self.engine.publish_exec(&container, &action, &id, None);
         Ok(id)
     }
 
-    /// Starts a program that [`Self::create_exec`] has prepared.
-    pub(super) async fn start_exec(
+    /// Checks that [`Self::start_exec`] can start a program now. Returns the state of the program.
+    ///
+    /// # Errors
+    /// If the program was already started, or if the container is paused or not running.
+    pub fn startable_exec(&self, id: &str) -> Result<ExecDetails, ContainerError> {
+        check_prepared(self.engine.execs.lock().get(id).ok_or_else(|| no_exec(id))?, id)?;
+        self.exec(id)
+    }
+
+    /// Starts a program that [`Self::create_exec`] has prepared. If `detach` is set, returns no
+    /// streams.
+    ///
+    /// # Errors
+    /// If the program was already started or cannot be executed, or the container is not running.
+    pub async fn start_exec(
+        &self,
+        id: &str,
+        detach: bool,
+        size: Option<TerminalSize>,
+    ) -> Result<ProgramStreams, ContainerError> {
+        self.engine.complete(Arc::clone(&self.engine).start_exec(id.to_owned(), detach, size)).await
+    }
+
+    /// Returns the state of a program that [`Self::create_exec`] has prepared.
+    ///
+    /// # Errors
+    /// If no program has this id.
+    pub fn exec(&self, id: &str) -> Result<ExecDetails, ContainerError> {
+        let execs = self.engine.execs.lock();
+        let entry = execs.get(id).ok_or_else(|| no_exec(id))?;
+        let (exec, current) = (&entry.value, entry.value.current.lock());
+        Ok(ExecDetails {
+            id: id.to_owned(),
+            container: entry.container.clone(),
+            spec: exec.spec.clone(),
+            attached: [exec.attached.stdin, exec.attached.stdout, exec.attached.stderr],
+            is_running: entry.stage == ExecStage::Running,
+            pid: current.pid,
+            exit_code: current.exit_code,
+        })
+    }
+
+    /// Sets the terminal size of a program that [`Self::create_exec`] has prepared.
+    ///
+    /// # Errors
+    /// If the program is not running or has no terminal.
+    pub fn resize_exec(&self, id: &str, size: TerminalSize) -> Result<(), ContainerError> {
+        let execs = self.engine.execs.lock();
+        let entry = execs.get(id).ok_or_else(|| no_exec(id))?;
+        let current = entry.value.current.lock();
+        let terminal = current.terminal.as_ref().ok_or_else(|| ContainerError::Invalid {
+            reason: format!("set the terminal size of exec {id}: it does not run, or has no terminal"),
+        })?;
+        set_terminal_size(terminal.as_fd(), size).map_err(|source| {
+            skep_common::disk::FileError {
+                action: "set the size of",
+                path: format!("the terminal of exec {id}").into(),
+                source,
+            }
+            .into()
+        })
+    }
+}
+
+impl Engine {
+    /// Starts a program that [`Containers::create_exec`] has prepared.
+    async fn start_exec(
         self: Arc<Self>,
         id: String,
         detach: bool,
@@ -77,7 +147,7 @@ impl Engine {
     ) -> Result<ProgramStreams, ContainerError> {
         let exec = {
             let mut execs = self.execs.lock();
-            let entry = execs.get_mut(&id).ok_or_else(|| ContainerError::NoExec { id: id.clone() })?;
+            let entry = execs.get_mut(&id).ok_or_else(|| no_exec(&id))?;
             check_prepared(entry, &id)?;
             entry.stage = ExecStage::Running;
             Arc::clone(&entry.value)
@@ -101,12 +171,6 @@ impl Engine {
         Ok(streams)
     }
 
-    /// Returns an error if [`Self::start_exec`] would refuse to start the program.
-    pub(super) fn check_startable(&self, id: &str) -> Result<(), ContainerError> {
-        let execs = self.execs.lock();
-        check_prepared(execs.get(id).ok_or_else(|| ContainerError::NoExec { id: id.to_owned() })?, id)
-    }
-
     async fn await_exec(&self, id: String, exec: Arc<Exec>, mut exit: watch::Receiver<Option<i32>>) {
         let Some(ended) = self.stop.run_until_cancelled(exit.wait_for(Option::is_some)).await else { return };
         let code = ended.map_or(KILLED, |code| code.unwrap_or(KILLED));
@@ -127,40 +191,10 @@ impl Engine {
         let attributes: Vec<_> = [("execID", id.to_owned())].into_iter().chain(code).collect();
         self.publish(&container.current().record.clone(), action, &attributes);
     }
+}
 
-    /// Returns the state of an [`Exec`].
-    pub(super) fn exec(&self, id: &str) -> Result<ExecDetails, ContainerError> {
-        let execs = self.execs.lock();
-        let entry = execs.get(id).ok_or_else(|| ContainerError::NoExec { id: id.to_owned() })?;
-        let (exec, current) = (&entry.value, entry.value.current.lock());
-        Ok(ExecDetails {
-            id: id.to_owned(),
-            container: entry.container.clone(),
-            spec: exec.spec.clone(),
-            attached: [exec.attached.stdin, exec.attached.stdout, exec.attached.stderr],
-            is_running: entry.stage == ExecStage::Running,
-            pid: current.pid,
-            exit_code: current.exit_code,
-        })
-    }
-
-    /// Sets the terminal size of an [`Exec`].
-    pub(super) fn resize_exec(&self, id: &str, size: TerminalSize) -> Result<(), ContainerError> {
-        let execs = self.execs.lock();
-        let entry = execs.get(id).ok_or_else(|| ContainerError::NoExec { id: id.to_owned() })?;
-        let current = entry.value.current.lock();
-        let terminal = current.terminal.as_ref().ok_or_else(|| ContainerError::Invalid {
-            reason: format!("set the terminal size of exec {id}: it does not run, or has no terminal"),
-        })?;
-        set_terminal_size(terminal.as_fd(), size).map_err(|source| {
-            skep_common::disk::FileError {
-                action: "set the size of",
-                path: format!("the terminal of exec {id}").into(),
-                source,
-            }
-            .into()
-        })
-    }
+fn no_exec(id: &str) -> ContainerError {
+    ContainerError::NoExec { id: id.to_owned() }
 }
 
 /// Returns an error if the exec program was already started. Also fails if the container is paused

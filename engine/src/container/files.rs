@@ -8,11 +8,10 @@ use skep_common::task::{blocking, value_of};
 use skep_image::{Image, ImageConfig, ImageStore, LayerFiles, NewLayer};
 use skep_runtime::files::{ChangeKind, ContainerFiles, FilesError, PathStat, WriteOptions};
 
-use super::access::FilesAccess;
+use super::Containers;
+use super::access::{FilesAccess, FoundFiles};
 use super::transfer::{ClientStream, Interruption};
-use super::{Containers, FoundFiles};
 use crate::container::{ContainerDetails, ContainerError, ContainerState};
-use crate::event::{EventKind, Events};
 
 /// Size in bytes of the buffer through which a layer is passed to the image store, or an archive
 /// to a client.
@@ -147,10 +146,7 @@ impl Containers {
         let new = NewLayer { parent, name: name.clone(), config, created_by, author, comment: comment.clone() };
         let images = self.runtime().images().clone();
         let image = self.with_files(&container.id, move |files| Ok(add_layer(files, &images, new))).await??;
-        let publish = |action: &str, name: &str| {
-            let attributes = BTreeMap::from([("name".to_owned(), name.to_owned())]);
-            self.events().publish(EventKind::Image, action, image.id.clone(), attributes);
-        };
+        let publish = |action, name| self.engine.events.publish_image(action, &image.id, name, &BTreeMap::new());
         publish("create", &image.id);
         if !name.is_empty() {
             publish("tag", &name);
@@ -185,7 +181,7 @@ impl Containers {
         reference: &str,
         work: impl FnOnce(&ContainerFiles) -> Result<T, FilesError> + Send + 'static,
     ) -> Result<T, ContainerError> {
-        let found = self.find_files(reference).await?;
+        let found = self.find_files(reference, FilesAccess::Own).await?;
         let base = self.runtime().base_layer();
         Ok(blocking(move || work(&container_files(&found, base))).await?)
     }
@@ -198,7 +194,7 @@ impl Containers {
         access: FilesAccess,
         work: impl FnOnce(&ContainerFiles, Interruption) -> Result<T, FilesError> + Send + 'static,
     ) -> Result<T, ContainerError> {
-        let found = self.find_files_for(reference, access).await?;
+        let found = self.find_files(reference, access).await?;
         let (base, interrupted) = (self.runtime().base_layer(), found.interruption().token);
         let working = blocking(move || work(&container_files(&found, base), found.interruption()));
         match interrupted.run_until_cancelled(working).await {
@@ -236,22 +232,10 @@ impl Containers {
             None => Ok(blocking(move || images.get(&container.image_id)).await?.config.user),
         }
     }
-
-    fn events(&self) -> &Events {
-        &self.engine.events
-    }
 }
 
 fn container_files(found: &FoundFiles, base: std::path::PathBuf) -> ContainerFiles {
-    ContainerFiles {
-        base,
-        layers: found.layers.clone(),
-        home: found.home.clone(),
-        mounts: found.mounts.clone(),
-        workdir: found.workdir.clone(),
-        is_read_only: found.is_read_only,
-        pid: found.pid,
-    }
+    ContainerFiles { base, ..found.files.clone() }
 }
 
 /// Creates an image from a container. The container's writable layer becomes the image's top layer.

@@ -11,6 +11,7 @@ use skep_runtime::container::{JsonAttributes, LogTarget};
 use skep_runtime::logs::tag::TagValues;
 use skep_runtime::logs::{LogOptionError, syslog};
 
+use super::error::invalid;
 use super::{ContainerError, Containers};
 
 /// The driver that writes Docker's files. Clients also see this name if nobody has named a driver.
@@ -127,7 +128,7 @@ impl Containers {
 /// # Errors
 /// If the driver or an option is unknown, or if a value is invalid. The error messages are the same
 /// as in Docker.
-pub fn log_target(
+fn log_target(
     driver: &str,
     options: &BTreeMap<String, String>,
     spec: &ContainerSpec,
@@ -158,10 +159,6 @@ pub fn log_target(
         }
         driver => Err(invalid(format!("error looking up logging plugin {driver}: plugin {driver:?} not found"))),
     }
-}
-
-fn invalid(reason: String) -> ContainerError {
-    ContainerError::Invalid { reason }
 }
 
 fn files(options: &BTreeMap<String, String>) -> Result<LogTarget, ContainerError> {

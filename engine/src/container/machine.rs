@@ -5,14 +5,12 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use skep_common::task::blocking;
 use skep_image::{Image, ImageError};
-use skep_runtime::container::{
-    ExecSpec, ProcessInfo, ProgramStreams, ResourceUsage, RunningExec, StreamSelection, TerminalSize,
-};
+use skep_runtime::container::{ExecSpec, ProgramStreams, RunningExec, StreamSelection};
 use skep_runtime::{ContainerExit, ContainerId, ContainerInfo, ContainerSpec, Resources, Runtime, RuntimeError};
 
 use crate::container::VolumeMount;
@@ -21,7 +19,7 @@ use crate::random::is_random_id;
 use crate::volume::{ANONYMOUS, NewVolume, Volume, VolumeError, Volumes};
 
 /// The host operations that the engine needs to run containers. The methods from `list` to
-/// `processes` mirror the [`Runtime`] methods with the same names.
+/// `exec` mirror the [`Runtime`] methods with the same names.
 #[async_trait]
 pub(super) trait MachineAccess: Debug + Send + Sync {
     /// Returns the current time in Unix nanoseconds.
@@ -46,11 +44,7 @@ pub(super) trait MachineAccess: Debug + Send + Sync {
     fn was_held_within(&self, id: &ContainerId, time: Duration) -> bool;
     async fn update(&self, id: &ContainerId, resources: Resources) -> Result<(), RuntimeError>;
     async fn attach(&self, id: &ContainerId, streams: StreamSelection) -> Result<ProgramStreams, RuntimeError>;
-    async fn resize(&self, id: &ContainerId, size: TerminalSize) -> Result<(), RuntimeError>;
     async fn exec(&self, id: &ContainerId, spec: ExecSpec, io: StreamSelection) -> Result<RunningExec, RuntimeError>;
-    async fn usage(&self, id: &ContainerId) -> Result<ResourceUsage, RuntimeError>;
-    async fn processes(&self, id: &ContainerId) -> Result<Vec<ProcessInfo>, RuntimeError>;
-
     async fn image(&self, reference: &str) -> Result<Image, ImageError>;
     /// Protects a container's image from removal until [`Self::release_image`] is called. Call this
     /// again whenever the container starts or exits, to update `is_running`.
@@ -98,8 +92,7 @@ impl LocalMachine {
 #[async_trait]
 impl MachineAccess for LocalMachine {
     fn now_ns(&self) -> u64 {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+        crate::now_ns()
     }
 
     fn runtime(&self) -> &Arc<Runtime> {
@@ -174,20 +167,8 @@ impl MachineAccess for LocalMachine {
         self.runtime.attach(id, streams).await
     }
 
-    async fn resize(&self, id: &ContainerId, size: TerminalSize) -> Result<(), RuntimeError> {
-        self.runtime.resize(id, size).await
-    }
-
     async fn exec(&self, id: &ContainerId, spec: ExecSpec, io: StreamSelection) -> Result<RunningExec, RuntimeError> {
         self.runtime.exec(id, spec, io).await
-    }
-
-    async fn usage(&self, id: &ContainerId) -> Result<ResourceUsage, RuntimeError> {
-        self.runtime.usage(id).await
-    }
-
-    async fn processes(&self, id: &ContainerId) -> Result<Vec<ProcessInfo>, RuntimeError> {
-        self.runtime.processes(id).await
     }
 
     async fn image(&self, reference: &str) -> Result<Image, ImageError> {

@@ -24,7 +24,6 @@ pub(super) struct Record {
     pub(super) version: u32,
     pub(super) id: String,
     pub(super) name: String,
-    #[serde(with = "shared")]
     pub(super) config: Arc<ContainerConfig>,
     /// Digest of the image's configuration. It is stored because the name of the image can later
     /// refer to another image.
@@ -46,23 +45,6 @@ pub(super) struct Record {
     pub(super) is_transient: bool,
     /// `false` for a container of a release that has mounted Docker's paths literally.
     pub(super) redirects_docker_paths: bool,
-}
-
-/// Stores an `Arc<T>` in the same format as a `T`.
-mod shared {
-    use std::sync::Arc;
-
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    pub(super) fn serialize<T: Serialize, S: Serializer>(value: &Arc<T>, serializer: S) -> Result<S::Ok, S::Error> {
-        T::serialize(value, serializer)
-    }
-
-    pub(super) fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Arc<T>, D::Error> {
-        T::deserialize(deserializer).map(Arc::new)
-    }
 }
 
 impl Record {

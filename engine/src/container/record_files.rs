@@ -168,10 +168,8 @@ impl RecordStore {
         // kernel refuses to mount a layer with this marker. Removing the marker is safe: unsynced
         // data is lost only if the machine crashes, and a reboot removes this container anyway.
         let work = home.join("work");
-        match fs::remove_dir_all(&work) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_error("remove", &work)(error)),
-            _ => Ok(home),
-        }
+        if_exists(fs::remove_dir_all(&work)).map_err(file_error("remove", &work))?;
+        Ok(home)
     }
 
     /// Reads all records. Logs and skips damaged records, but keeps the files of their containers.

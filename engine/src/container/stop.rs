@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 
 use super::containers::StopRequest;
 use super::engine::Engine;
+use super::exec_programs::check_running;
 use super::instance::{Awaited, Container, RunStage};
 use crate::container::lifecycle::{EndReason, RunAtStop};
 use crate::container::{ContainerError, ContainerState, WaitedExit, defaults};
@@ -197,13 +198,7 @@ impl Engine {
     /// Suspends all processes of a container.
     pub(super) async fn pause(self: Arc<Self>, container: Arc<Container>) -> Result<(), ContainerError> {
         let _change = container.change.lock().await;
-        let id = || container.id.to_string();
-        let state = container.current().lifecycle.state;
-        match state {
-            ContainerState::Running => {}
-            ContainerState::Paused => return Err(ContainerError::Paused { action: "pause", id: id() }),
-            _ => return Err(ContainerError::NotRunning { action: "pause", id: id() }),
-        }
+        check_running(&container, "pause")?;
         self.machine.pause(&container.id).await?;
         self.set_paused(&container, ContainerState::Paused, "pause");
         Ok(())
@@ -216,17 +211,8 @@ impl Engine {
         if state != ContainerState::Paused {
             return Err(ContainerError::NotPaused { id: container.id.to_string() });
         }
-        self.continue_processes(&container).await
-    }
-
-    /// Resumes all processes of a container if it is paused. The caller must hold the lock
-    /// [`Container::change`].
-    async fn continue_processes(&self, container: &Container) -> Result<(), ContainerError> {
-        let state = container.current().lifecycle.state;
-        if state == ContainerState::Paused {
-            self.machine.unpause(&container.id).await?;
-            self.set_paused(container, ContainerState::Running, "unpause");
-        }
+        self.machine.unpause(&container.id).await?;
+        self.set_paused(&container, ContainerState::Running, "unpause");
         Ok(())
     }
 

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use super::{Event, EventKind, KEPT_EVENTS_MAX};
+use crate::now_ns;
 
 /// Maximum number of events that are queued for a slow subscriber. If the queue is full, the
 /// subscriber loses the oldest events.
@@ -108,11 +108,6 @@ impl EventSubscription {
             }
         }
     }
-}
-
-fn now_ns() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

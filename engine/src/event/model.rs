@@ -16,8 +16,6 @@ pub enum EventKind {
     Volume,
     /// A network.
     Network,
-    /// The daemon itself.
-    Daemon,
     /// A service of the swarm.
     Service,
     /// A node of the swarm.
@@ -39,7 +37,6 @@ impl EventKind {
             Self::Image => "image",
             Self::Volume => "volume",
             Self::Network | Self::SwarmNetwork => "network",
-            Self::Daemon => "daemon",
             Self::Service => "service",
             Self::Node => "node",
             Self::Config => "config",
@@ -51,7 +48,7 @@ impl EventKind {
     #[must_use]
     pub fn scope(self) -> &'static str {
         match self {
-            Self::Container | Self::Image | Self::Volume | Self::Network | Self::Daemon => "local",
+            Self::Container | Self::Image | Self::Volume | Self::Network => "local",
             Self::Service | Self::Node | Self::Config | Self::Secret | Self::SwarmNetwork => "swarm",
         }
     }

@@ -9,7 +9,7 @@ use skep_runtime::container::signal;
 use skep_wire::build::expand::{Checked, Expander, TextBudget, Variables, json_array, shell_words};
 
 /// Default shell for commands that are not written as a JSON list.
-pub(crate) const SHELL: [&str; 2] = ["/bin/sh", "-c"];
+const SHELL: [&str; 2] = ["/bin/sh", "-c"];
 
 /// Minimum for the durations in a health check. The value 0 is also allowed.
 const HEALTH_TIME_MIN: Duration = Duration::from_millis(1);
@@ -114,9 +114,7 @@ impl ChangedConfig {
         if let Some(list) = json_array(text)? {
             return Ok(list);
         }
-        let shell = self.config.shell.iter().cloned();
-        let shell = if self.config.shell.is_empty() { SHELL.map(str::to_owned).to_vec() } else { shell.collect() };
-        Ok([shell, vec![text.to_owned()]].concat())
+        Ok([shell(&self.config), vec![text.to_owned()]].concat())
     }
 
     /// Parses `NAME=VALUE …`, or the older form `NAME VALUE` for one pair.
@@ -177,6 +175,12 @@ impl ChangedConfig {
         });
         Ok(())
     }
+}
+
+/// Returns the image's shell and the shell's arguments, for example `/bin/sh -c`. The caller
+/// appends the command line.
+pub(crate) fn shell(image: &ImageConfig) -> Vec<String> {
+    if image.shell.is_empty() { SHELL.map(str::to_owned).to_vec() } else { image.shell.clone() }
 }
 
 /// Sets an environment variable. If the variable already exists, it keeps its position in the list.

@@ -1,37 +1,36 @@
 //! Computes the history of an image from its configuration.
 
 use skep_image::{StoredImage, unix_seconds};
-
-use super::ImageHistoryEntry;
+use skep_wire::bodies::HistoryItem;
 
 /// The id shown for a build step whose image is not on this machine. *Source:* `docker history`.
 const MISSING: &str = "<missing>";
 
 /// Returns the build steps of an image, newest first. `parents` lists the image's parent, then its
 /// grandparent, and so on. Each of these images is the result of one earlier build step.
-pub(super) fn history(image: &StoredImage, parents: &[StoredImage]) -> Vec<ImageHistoryEntry> {
+pub(super) fn history(image: &StoredImage, parents: &[StoredImage]) -> Vec<HistoryItem> {
     let mut sizes = image.layers.iter().map(|(_, size_bytes)| *size_bytes);
-    let steps = image.history.iter().map(|step| ImageHistoryEntry {
+    let steps = image.history.iter().map(|step| HistoryItem {
         id: MISSING.to_owned(),
-        created_s: unix_seconds(&step.created),
+        created: unix_seconds(&step.created),
         created_by: step.created_by.clone(),
-        tags: Vec::new(),
-        size_bytes: if step.empty_layer { 0 } else { sizes.next().unwrap_or_default() },
+        tags: None,
+        size: if step.empty_layer { 0 } else { sizes.next().unwrap_or_default() },
         comment: step.comment.clone(),
     });
-    let mut steps: Vec<ImageHistoryEntry> = steps.collect();
+    let mut steps: Vec<HistoryItem> = steps.collect();
     // Some build tools write no history. In that case, add one build step for each layer, without a
     // description.
-    steps.extend(sizes.map(|size_bytes| ImageHistoryEntry {
+    steps.extend(sizes.map(|size| HistoryItem {
         id: MISSING.to_owned(),
-        created_s: image.image.created_s(),
-        size_bytes,
-        ..ImageHistoryEntry::default()
+        created: image.image.created_s(),
+        size,
+        ..HistoryItem::default()
     }));
     steps.reverse();
     for (step, known) in steps.iter_mut().zip([image].into_iter().chain(parents)) {
         step.id.clone_from(&known.image.id);
-        step.tags.clone_from(&known.image.references);
+        step.tags = Some(known.image.references.clone()).filter(|tags| !tags.is_empty());
     }
     steps
 }
@@ -62,19 +61,19 @@ mod tests {
     fn image_history_shows_the_layer_size_of_each_step() {
         let web = image("web", &[("ADD", false), ("ENV", true), ("RUN", false)], &[10, 20]);
         let steps = history(&web, &[image("base", &[], &[])]);
-        let rows: Vec<_> = steps.iter().map(|it| (it.id.as_str(), it.created_by.as_str(), it.size_bytes)).collect();
+        let rows: Vec<_> = steps.iter().map(|it| (it.id.as_str(), it.created_by.as_str(), it.size)).collect();
         assert_eq!(rows, [("web", "RUN", 20), ("base", "ENV", 0), ("<missing>", "ADD", 10)]);
-        assert_eq!((steps[0].created_s, &steps[0].tags[..]), (7, &["web:1".to_owned()][..]));
-        assert!(steps[2].tags.is_empty());
+        assert_eq!((steps[0].created, &steps[0].tags), (7, &Some(vec!["web:1".to_owned()])));
+        assert!(steps[2].tags.is_none());
     }
 
     #[test]
     fn image_history_may_have_more_or_fewer_steps_than_layers() {
         let more = history(&image("web", &[("ADD", false), ("RUN", false)], &[10]), &[]);
-        assert_eq!(more.iter().map(|step| step.size_bytes).collect::<Vec<_>>(), [0, 10]);
+        assert_eq!(more.iter().map(|step| step.size).collect::<Vec<_>>(), [0, 10]);
         let none = history(&image("web", &[], &[10, 20]), &[]);
         assert_eq!(
-            none.iter().map(|step| (step.id.as_str(), step.size_bytes)).collect::<Vec<_>>(),
+            none.iter().map(|step| (step.id.as_str(), step.size)).collect::<Vec<_>>(),
             [("web", 20), ("<missing>", 10)]
         );
     }

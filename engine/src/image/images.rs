@@ -7,9 +7,10 @@ use std::time::Duration;
 use skep_image::oci::Platform;
 use skep_image::registry::{Credentials, PullListener, PullProgress, PushedImage, Registries, RegistryError};
 use skep_image::{
-    DiskWatermarks, DraftImage, Image, ImageConfig, ImageDiskUsage, ImageError, ImageStore, LoadedImages, RemovedImage,
+    DiskWatermarks, DraftImage, Image, ImageConfig, ImageError, ImageStore, LoadedImages, RemovedImage, StoredImage,
     parse_reference,
 };
+use skep_wire::bodies::HistoryItem;
 use tokio::sync::watch;
 
 use super::history::history;
@@ -31,36 +32,6 @@ pub struct Images {
     store: ImageStore,
     registries: Registries,
     events: Events,
-}
-
-/// An image with everything that `inspect` shows.
-#[derive(Clone, Debug)]
-pub struct ImageDetails {
-    /// The image in the store.
-    pub image: Image,
-    /// The OCI configuration as it is stored.
-    pub config: serde_json::Value,
-    /// Digests of the unpacked layers, lowest first.
-    pub layer_digests: Vec<String>,
-    /// When a user last tagged the image, in Unix seconds. 0 if never.
-    pub tagged_s: u64,
-}
-
-/// One build step in the history of an image.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ImageHistoryEntry {
-    /// Id of the image that the step has created, or `<missing>` if this machine does not have it.
-    pub id: String,
-    /// Time of the step in Unix seconds.
-    pub created_s: i64,
-    /// The command of the step.
-    pub created_by: String,
-    /// Tags of the image that the step has created.
-    pub tags: Vec<String>,
-    /// Size of the step's layer in bytes.
-    pub size_bytes: u64,
-    /// Comment on the step.
-    pub comment: String,
 }
 
 impl PullListener for Events {
@@ -101,17 +72,15 @@ impl Images {
     ///
     /// # Errors
     /// If the image does not exist.
-    pub fn get(&self, reference: &str) -> Result<ImageDetails, ImageError> {
-        let stored = self.store.describe(reference)?;
-        let layer_digests = stored.layers.iter().map(|(layer, _)| layer.to_string()).collect();
-        Ok(ImageDetails { image: stored.image, config: stored.config, layer_digests, tagged_s: stored.tagged_s })
+    pub fn get(&self, reference: &str) -> Result<StoredImage, ImageError> {
+        self.store.describe(reference)
     }
 
     /// Returns the steps that have created an image, newest first.
     ///
     /// # Errors
     /// If the image does not exist.
-    pub fn history(&self, reference: &str) -> Result<Vec<ImageHistoryEntry>, ImageError> {
+    pub fn history(&self, reference: &str) -> Result<Vec<HistoryItem>, ImageError> {
         let image = self.store.describe(reference)?;
         let mut parents = Vec::new();
         let mut next = image.image.parent.clone();
@@ -122,12 +91,6 @@ impl Images {
             parents.push(parent);
         }
         Ok(history(&image, &parents))
-    }
-
-    /// Returns the disk space that the images use, and how many containers use each image.
-    #[must_use]
-    pub fn disk_usage(&self) -> ImageDiskUsage {
-        self.store.usage()
     }
 
     /// Gives an image an additional name.
@@ -156,7 +119,7 @@ impl Images {
 
     /// Removes unused images. Returns the removed images and the number of freed bytes. Named
     /// images are removed only if `all` is set. The callback `keep` can protect an image by
-    /// returning `true`. See [`PruneFilter`](super::PruneFilter) for Docker's filters.
+    /// returning `true`.
     ///
     /// # Errors
     /// If the disk fails.
@@ -399,9 +362,9 @@ mod tests {
         let web = images.store().commit_layer(skep_image::LayerFiles::Directory(empty.path()), new).unwrap();
         let details = images.get("web").unwrap();
         assert_eq!((details.config["author"].as_str(), &details.image.parent), (Some("me"), &base.id));
-        assert!(details.layer_digests.len() == 1 && details.tagged_s > 0);
+        assert!(details.layers.len() == 1 && details.tagged_s > 0);
         let history = images.history("web").unwrap();
-        let rows: Vec<_> = history.iter().map(|step| (&step.id, step.created_by.as_str(), step.size_bytes)).collect();
+        let rows: Vec<_> = history.iter().map(|step| (&step.id, step.created_by.as_str(), step.size)).collect();
         assert_eq!(rows, [(&web.id, "make", 0), (&base.id, "", 5)]);
         assert_eq!(
             images.list().iter().map(|image| &image.id).collect::<Vec<_>>(),

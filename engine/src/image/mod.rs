@@ -10,11 +10,9 @@
 
 pub mod changes;
 mod conflict;
-mod filter;
 mod history;
 mod images;
 
 pub use conflict::conflict_text;
-pub use filter::{PruneFilter, has_labels};
-pub use images::{ImageDetails, ImageHistoryEntry, Images};
-pub use skep_image::{DiskWatermarks, ImageDiskUsage, ImageUsage, RemovedImage};
+pub use images::Images;
+pub use skep_image::DiskWatermarks;

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use ipnet::IpNet;
 use parking_lot::Mutex;
@@ -102,8 +101,7 @@ impl Networks {
         let (routes, avoided) = (host.routes()?, host.used_ranges()?);
         let used = UsedAddresses { networks: &others, routes: &routes, avoided: &avoided };
         let mut network = plan(request, random_id(), &used, host.pools())?;
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        network.created_ns = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
+        network.created_ns = crate::now_ns();
         host.add(&network.spec)?;
         dir.write(&network).inspect_err(|_| self.remove_bridge(&network))?;
         by_name.lock().insert(network.spec.name.clone(), network.clone());

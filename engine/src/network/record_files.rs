@@ -1,9 +1,10 @@
 //! Stores the records of networks.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use skep_common::disk::sync_parent;
 use skep_runtime::disk::replace_with_sync;
 
 use super::model::RECORD_VERSION;
@@ -53,7 +54,7 @@ impl NetworksDir {
         let write = || {
             if !self.0.exists() {
                 fs::create_dir_all(&self.0)?;
-                self.0.parent().map_or(Ok(()), sync)?;
+                sync_parent(&self.0)?;
             }
             replace_with_sync(&path, &text, true)
         };
@@ -65,17 +66,13 @@ impl NetworksDir {
         let path = self.file(id);
         match fs::remove_file(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.and_then(|()| sync(&self.0)).map_err(file_error("remove", &path)),
+            removed => removed.and_then(|()| sync_parent(&path)).map_err(file_error("remove", &path)),
         }
     }
 
     fn file(&self, id: &str) -> PathBuf {
         self.0.join(format!("{id}.json"))
     }
-}
-
-fn sync(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
 }
 
 fn file_error<'a>(action: &'static str, path: &'a Path) -> impl FnOnce(io::Error) -> NetworksError + 'a {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use skep_common::disk::if_exists;
 use skep_runtime::disk::{BackgroundRemover, TempPath};
 
 use super::VolumeError;
@@ -142,9 +143,8 @@ impl VolumesDir {
     fn write(&self, name: &str, record: &VolumeRecord) -> Result<(), VolumeError> {
         let (volume, path) = (self.volume(name), self.volume(name).join(RECORD));
         self.create_data(name)?;
-        let text = serde_json::to_vec_pretty(record).expect("a record can be written as JSON");
         let written = File::create_new(&path).and_then(|mut file| {
-            file.write_all(&text)?;
+            file.write_all(&record.to_bytes())?;
             file.sync_all()
         });
         written.map_err(file_error("write", &path))?;
@@ -155,13 +155,9 @@ impl VolumesDir {
 
     /// Removes a half-created volume. Fails if the volume contains user files.
     fn undo_creation(&self, name: &str) -> io::Result<()> {
-        let ignore_missing = |removed: io::Result<()>| match removed {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        };
-        ignore_missing(fs::remove_dir(self.data(name)))?;
-        ignore_missing(fs::remove_file(self.volume(name).join(RECORD)))?;
-        ignore_missing(fs::remove_dir(self.volume(name)))
+        if_exists(fs::remove_dir(self.data(name)))?;
+        if_exists(fs::remove_file(self.volume(name).join(RECORD)))?;
+        if_exists(fs::remove_dir(self.volume(name))).map(drop)
     }
 
     /// Moves a volume to the trash and removes it there in the background. Fails if a filesystem is

@@ -30,7 +30,7 @@
 //! **Moves.** A volume that is leaving for another machine, or has left, has a mark and cannot be
 //! mounted. `volumes/moves.rs` has the steps of both machines.
 //!
-//! **Events**: `create`, `update` (of the mark), `destroy` and `prune`. The component `container`
+//! **Events**: `create`, `update` (of the mark) and `destroy`. The component `container`
 //! publishes `mount` and `unmount`, because it knows the mount point.
 //!
 //! **Removal.** The volume is first moved to `DATA/volumes/.trash`, and deleted there in the

@@ -26,7 +26,7 @@ const VERSION: u32 = 1;
 const NAME_BYTES_MAX: usize = 255;
 
 /// The content of `volume.json`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct VolumeRecord {
     version: u32,
     pub(super) driver: String,
@@ -65,18 +65,7 @@ pub(super) struct CarriedIdentity {
 impl VolumeRecord {
     pub(super) fn new(request: NewVolume, created_s: u64) -> Self {
         let NewVolume { options, labels, .. } = request;
-        Self {
-            version: VERSION,
-            driver: LOCAL.to_owned(),
-            options,
-            labels,
-            created_s,
-            origin: String::new(),
-            identity: None,
-            writer: String::new(),
-            has_whole_history: false,
-            mark: None,
-        }
+        Self { version: VERSION, driver: LOCAL.to_owned(), options, labels, created_s, ..Self::default() }
     }
 
     /// Returns the record of a volume that begins without files.

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::{Condvar, Mutex};
 use skep_common::kept_volume::KEPT_SERVICE;
@@ -213,37 +212,6 @@ impl Volumes {
         self.discard(name, Removal::Prune).map(|()| bytes)
     }
 
-    /// Removes unused anonymous volumes, and also unused named volumes if the flag `all` is set.
-    /// Skips the data of services, and a volume for which `keep` returns true. If a removal fails, logs
-    /// a warning and continues. Returns the names of the removed volumes and the number of freed bytes.
-    ///
-    /// # Errors
-    /// This function does not return errors yet.
-    pub fn prune(&self, all: bool, keep: &dyn Fn(&Volume) -> bool) -> Result<(Vec<String>, u64), VolumeError> {
-        let is_candidate = |volume: &Volume| {
-            volume.users.is_empty() && (all || volume.labels.contains_key(ANONYMOUS)) && !keep(volume)
-        };
-        let (mut removed, mut freed) = (Vec::new(), 0);
-        for volume in self.list().into_iter().filter(is_candidate) {
-            match self.prune_one(&volume.name) {
-                Ok(bytes) => {
-                    removed.push(volume.name);
-                    freed += bytes;
-                }
-                Err(VolumeError::Bound { .. }) => {}
-                // Since the volumes were listed, a container has started to use this one, or
-                // another client has removed it.
-                Err(VolumeError::InUse { .. } | VolumeError::NotFound { .. }) => {}
-                Err(error) => {
-                    tracing::warn!(volume = volume.name, %error, source = ?std::error::Error::source(&error), "an unused volume cannot be removed");
-                }
-            }
-        }
-        let attributes = BTreeMap::from([("reclaimed".to_owned(), freed.to_string())]);
-        self.inner.events.publish(EventKind::Volume, "prune", "", attributes);
-        Ok((removed, freed))
-    }
-
     /// Returns the disk usage of a volume in bytes. For a volume with mount options, the result is
     /// 0 while no container uses the volume.
     ///
@@ -355,7 +323,7 @@ fn not_found(name: &str) -> VolumeError {
 }
 
 fn now_s() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
+    crate::now_ns() / 1_000_000_000
 }
 
 #[cfg(test)]

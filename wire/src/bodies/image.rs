@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::null_as_default;
+use super::{is_zero, null_as_default};
 
 /// An image in the list of images.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -111,10 +111,6 @@ pub struct ImageHealthCheck {
     /// Number of failures in a row after which a container is unhealthy.
     #[serde(deserialize_with = "null_as_default", skip_serializing_if = "is_zero")]
     pub retries: u32,
-}
-
-fn is_zero(number: &u32) -> bool {
-    *number == 0
 }
 
 /// Reads and writes a duration as nanoseconds, as Docker does. A negative number means zero.

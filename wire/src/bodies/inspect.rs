@@ -118,14 +118,6 @@ pub struct NetworkSettings {
     pub networks: BTreeMap<String, EndpointSettings>,
 }
 
-impl ContainerInspect {
-    /// Adds the sizes of the writable layer and of the whole root filesystem in bytes.
-    pub fn with_size(mut self, (writable, root): (u64, u64)) -> Self {
-        (self.size_rw, self.size_root_fs) = (Some(writable), Some(root));
-        self
-    }
-}
-
 /// The connection of a container to a network.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

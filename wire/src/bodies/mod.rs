@@ -1,5 +1,5 @@
 //! The JSON bodies of Docker's API that the `skep` command sends or reads. Docker's API reference
-//! describes the fields. `skep_docker::model` fills the bodies, and has their released paths.
+//! describes the fields. `skep_docker::model` fills the bodies.
 //!
 //! The structs serialise exactly as in Docker 28.5. The command may talk to an older daemon, so a
 //! field that is added to a response needs a default.
@@ -29,6 +29,6 @@ pub use self::progress::*;
 pub use self::stats::*;
 pub use self::summary::*;
 pub use self::system::*;
-use self::values::{null_as_default, words};
+use self::values::{is_zero, null_as_default, words};
 pub use self::values::{rfc3339_ns, rfc3339_s};
 pub use self::volume::*;

@@ -35,16 +35,6 @@ pub struct NetworkResource {
     pub is_dangling: bool,
 }
 
-impl NetworkResource {
-    /// Replaces the MTU of a predefined network, if the operator has chosen one.
-    pub fn with_mtu(mut self, mtu: Option<u32>) -> Self {
-        if let Some((shown, mtu)) = self.options.get_mut("com.docker.network.driver.mtu").zip(mtu) {
-            *shown = mtu.to_string();
-        }
-        self
-    }
-}
-
 /// A running container in a network.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

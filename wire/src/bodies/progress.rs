@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::is_zero;
+
 /// The line that reports an error after other lines were sent. Clients look for the field `error`
 /// in every line.
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,11 +44,6 @@ pub struct ProgressDetail {
     pub current: u64,
     #[serde(skip_serializing_if = "is_zero")]
     pub total: u64,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
 }
 
 impl ProgressLine {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::null_as_default;
+use super::{is_zero, null_as_default};
 
 /// The response body of `/containers/{id}/stats`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -111,8 +111,4 @@ pub struct NetworkStats {
     pub tx_packets: u64,
     pub tx_errors: u64,
     pub tx_dropped: u64,
-}
-
-fn is_zero(number: &u64) -> bool {
-    *number == 0
 }

@@ -37,3 +37,7 @@ pub(super) fn words<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option
         Words::Many(words) => words,
     }))
 }
+
+pub(super) fn is_zero<N: Default + PartialEq>(number: &N) -> bool {
+    *number == N::default()
+}

@@ -9,7 +9,7 @@ use skep_image::ImageConfig;
 use skep_runtime::container::{STOP_GRACE_MAX, StdinMode};
 use skep_runtime::security::CapabilitySet;
 use skep_runtime::{ContainerId, ContainerSpec};
-use skep_wire::bodies::{ContainerBody, HostConfig};
+use skep_wire::bodies::ContainerBody;
 
 use super::{endpoint_config, isolation, limits, log, mount, port};
 use crate::error::HttpError;
@@ -176,13 +176,7 @@ fn program(body: &ContainerBody, image: &ImageConfig) -> Result<ContainerSpec, H
 
 fn add_isolation(spec: &mut ContainerSpec, body: &ContainerBody, context: &CreateContext<'_>) -> Result<(), HttpError> {
     let host = &body.host_config;
-    let isolation = isolation::isolation(body, context)?;
-    spec.namespaces = isolation.namespaces;
-    spec.no_new_privileges = isolation.no_new_privileges;
-    spec.seccomp = isolation.seccomp;
-    spec.apparmor = isolation.apparmor;
-    spec.selinux = isolation.selinux;
-    spec.show_system_paths = isolation.show_system_paths;
+    isolation::isolate(spec, body, context)?;
     spec.cap_add = capabilities("CapAdd", host.cap_add.as_deref())?;
     spec.cap_drop = capabilities("CapDrop", host.cap_drop.as_deref())?;
     spec.privileged = host.privileged;
@@ -193,16 +187,12 @@ fn add_isolation(spec: &mut ContainerSpec, body: &ContainerBody, context: &Creat
     spec.device_rules = host.device_cgroup_rules.clone().unwrap_or_default();
     spec.sysctls = host.sysctls.clone();
     spec.ulimits = limits::ulimits(host);
-    spec.shm_bytes = shm_bytes(host)?;
+    spec.shm_bytes = u64::try_from(host.shm_size).map_err(|_| HttpError::invalid("SHM size can not be less than 0"))?;
     spec.oom_score_adj = host.oom_score_adj;
     spec.dns = host.dns.clone();
     spec.dns_search = host.dns_search.clone();
     spec.dns_options = host.dns_options.clone();
     Ok(())
-}
-
-fn shm_bytes(host: &HostConfig) -> Result<u64, HttpError> {
-    u64::try_from(host.shm_size).map_err(|_| HttpError::invalid("SHM size can not be less than 0"))
 }
 
 fn capabilities(field: &str, names: Option<&[String]>) -> Result<Vec<String>, HttpError> {

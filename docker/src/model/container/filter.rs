@@ -15,7 +15,7 @@ const STATES: [&str; 7] = ["created", "running", "paused", "restarting", "removi
 const HEALTH_STATES: [&str; 4] = ["starting", "healthy", "unhealthy", "none"];
 
 /// The label that marks the containers of swarm tasks.
-const TASK_LABEL: &str = "com.docker.swarm.task.id";
+pub(crate) const TASK_LABEL: &str = "com.docker.swarm.task.id";
 
 /// The parsed container filters of a request.
 #[derive(Debug)]

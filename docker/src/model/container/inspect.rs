@@ -26,16 +26,10 @@ pub(crate) fn container_inspect(container: &ContainerDetails, settings: &DaemonS
         args: container.command.iter().skip(1).cloned().collect(),
         state: state(container),
         image: container.image_id.clone(),
-        resolv_conf_path: String::new(),
-        hostname_path: String::new(),
-        hosts_path: String::new(),
-        log_path: String::new(),
         name: format!("/{}", container.name),
         restart_count: container.restarts,
         driver: "overlay2".to_owned(),
         platform: "linux".to_owned(),
-        mount_label: String::new(),
-        process_label: String::new(),
         app_armor_profile: container.config.spec.apparmor.clone(),
         exec_ids: Some(container.execs.clone()).filter(|execs| !execs.is_empty()),
         host_config,
@@ -43,11 +37,10 @@ pub(crate) fn container_inspect(container: &ContainerDetails, settings: &DaemonS
             data: BTreeMap::from([("UpperDir".to_owned(), upper)]),
             name: "overlay2".to_owned(),
         },
-        size_rw: None,
-        size_root_fs: None,
         mounts: container.mounts.iter().map(MountSummary::from).collect(),
         config,
         network_settings: network_settings(container, settings),
+        ..ContainerInspect::default()
     }
 }
 
@@ -114,23 +107,15 @@ fn network_settings(container: &ContainerDetails, settings: &DaemonSettings) -> 
     let bridge = networks.get("bridge").cloned().unwrap_or_default();
     let sandbox_key = if container.pid == 0 { String::new() } else { format!("/proc/{}/ns/net", container.pid) };
     NetworkSettings {
-        bridge: String::new(),
         sandbox_id: if container.pid == 0 { String::new() } else { container.id.clone() },
         sandbox_key,
         ports: port_map(container),
-        hairpin_mode: false,
-        link_local_ipv6_address: String::new(),
-        link_local_ipv6_prefix_len: 0,
-        secondary_ip_addresses: None,
-        secondary_ipv6_addresses: None,
         endpoint_id: bridge.endpoint_id,
         gateway: bridge.gateway,
-        global_ipv6_address: String::new(),
-        global_ipv6_prefix_len: 0,
         ip_address: bridge.ip_address,
         ip_prefix_len: bridge.ip_prefix_len,
-        ipv6_gateway: String::new(),
         mac_address: bridge.mac_address,
         networks,
+        ..NetworkSettings::default()
     }
 }

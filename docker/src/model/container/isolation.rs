@@ -1,54 +1,45 @@
 //! Translates the namespaces and the security options of a request.
 
-use skep_runtime::ContainerId;
 use skep_runtime::container::{NamespaceMode, Namespaces, NetworkMode, SeccompProfile};
 use skep_runtime::security::selinux;
+use skep_runtime::{ContainerId, ContainerSpec};
 use skep_wire::bodies::{ContainerBody, HostConfig};
 
 use super::CreateContext;
 use crate::error::HttpError;
 
-/// The settings that isolate a container from the host.
-#[derive(Debug, Default)]
-pub(super) struct Isolation {
-    pub(super) namespaces: Namespaces,
-    pub(super) no_new_privileges: bool,
-    pub(super) seccomp: SeccompProfile,
-    pub(super) apparmor: String,
-    pub(super) selinux: Vec<String>,
-    pub(super) show_system_paths: bool,
-}
-
-pub(super) fn isolation(body: &ContainerBody, context: &CreateContext<'_>) -> Result<Isolation, HttpError> {
+/// Sets the options that isolate a container from the host.
+pub(super) fn isolate(
+    spec: &mut ContainerSpec,
+    body: &ContainerBody,
+    context: &CreateContext<'_>,
+) -> Result<(), HttpError> {
     let host = &body.host_config;
-    let mut isolation = Isolation {
-        namespaces: namespaces(body, context)?,
-        show_system_paths: shows_system_paths(host)?,
-        ..Default::default()
-    };
+    spec.namespaces = namespaces(body, context)?;
+    spec.show_system_paths = shows_system_paths(host)?;
     for (index, option) in host.security_opt.iter().flatten().enumerate() {
-        add_option(&mut isolation, option).map_err(|reason| {
+        add_option(spec, option).map_err(|reason| {
             HttpError::invalid(format!("invalid --security-opt {}: {option:?}{reason}", index + 1))
         })?;
     }
-    Ok(isolation)
+    Ok(())
 }
 
 /// Applies a security option, for example `seccomp=unconfined`. Old clients write a colon instead
 /// of the equals sign.
-fn add_option(isolation: &mut Isolation, option: &str) -> Result<(), &'static str> {
+fn add_option(spec: &mut ContainerSpec, option: &str) -> Result<(), &'static str> {
     let (name, value) = option.split_once(['=', ':']).unwrap_or((option, ""));
     match (name, value) {
-        ("no-new-privileges", "" | "true") => isolation.no_new_privileges = true,
-        ("no-new-privileges", "false") => isolation.no_new_privileges = false,
-        ("seccomp", "unconfined") => isolation.seccomp = SeccompProfile::Unconfined,
-        ("seccomp", "builtin") => isolation.seccomp = SeccompProfile::Default,
+        ("no-new-privileges", "" | "true") => spec.no_new_privileges = true,
+        ("no-new-privileges", "false") => spec.no_new_privileges = false,
+        ("seccomp", "unconfined") => spec.seccomp = SeccompProfile::Unconfined,
+        ("seccomp", "builtin") => spec.seccomp = SeccompProfile::Default,
         ("seccomp", profile) if !profile.is_empty() => {
-            isolation.seccomp = SeccompProfile::Custom(profile.to_owned());
+            spec.seccomp = SeccompProfile::Custom(profile.to_owned());
         }
-        ("systempaths", "unconfined") => isolation.show_system_paths = true,
-        ("apparmor", profile) if !profile.is_empty() => profile.clone_into(&mut isolation.apparmor),
-        ("label", option) if selinux::is_option(option) => isolation.selinux.push(option.to_owned()),
+        ("systempaths", "unconfined") => spec.show_system_paths = true,
+        ("apparmor", profile) if !profile.is_empty() => profile.clone_into(&mut spec.apparmor),
+        ("label", option) if selinux::is_option(option) => spec.selinux.push(option.to_owned()),
         ("label", _) => return Err(": write disable, or user, role, type, filetype or level with a colon and a name"),
         _ => return Err(""),
     }
@@ -135,9 +126,11 @@ mod tests {
     use super::*;
     use crate::request::parse_json;
 
-    fn translate(text: &str) -> Result<Isolation, String> {
+    fn translate(text: &str) -> Result<ContainerSpec, String> {
         let body: ContainerBody = parse_json(text.as_bytes()).unwrap();
-        with_context(|context| isolation(&body, context)).map_err(|error| error.message)
+        let mut spec = ContainerSpec::default();
+        with_context(|context| isolate(&mut spec, &body, context)).map_err(|error| error.message)?;
+        Ok(spec)
     }
 
     #[test]

@@ -32,7 +32,7 @@ mod top;
 
 pub(crate) use create::{CreateContext, check_name, container_config, host_line, stop_timeout};
 pub(crate) use endpoint_config::{PRIVATE_NETWORK, mac_text, network_request, optional};
-pub(crate) use filter::{ContainerFilter, FilterContext};
+pub(crate) use filter::{ContainerFilter, FilterContext, TASK_LABEL};
 pub(crate) use inspect::{container_inspect, with_confinement, with_paths};
 pub(crate) use limits::{resources, restart_policy};
 pub(crate) use log::{log_details, log_text};

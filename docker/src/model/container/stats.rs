@@ -76,12 +76,7 @@ fn blocks(usage: &ResourceUsage) -> BlockStats {
     BlockStats {
         io_service_bytes_recursive: entries(true),
         io_serviced_recursive: entries(false),
-        io_queue_recursive: None,
-        io_service_time_recursive: None,
-        io_wait_time_recursive: None,
-        io_merged_recursive: None,
-        io_time_recursive: None,
-        sectors_recursive: None,
+        ..BlockStats::default()
     }
 }
 

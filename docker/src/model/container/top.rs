@@ -83,39 +83,13 @@ const NAMED: [(&str, &str, ProcessColumn); 33] = [
 ];
 
 /// The columns of `ps -f`.
-const FULL: [(&str, ProcessColumn); 8] = [
-    ("UID", ProcessColumn::User),
-    ("PID", ProcessColumn::Pid),
-    ("PPID", ProcessColumn::Parent),
-    ("C", ProcessColumn::CpuShort),
-    ("STIME", ProcessColumn::Start),
-    ("TTY", ProcessColumn::Terminal),
-    ("TIME", ProcessColumn::Time),
-    ("CMD", ProcessColumn::Command),
-];
+const FULL: &str = "user=UID,pid,ppid,c,stime,tname,time,cmd";
 
 /// The columns of `ps u`.
-const USERS: [(&str, ProcessColumn); 11] = [
-    ("USER", ProcessColumn::User),
-    ("PID", ProcessColumn::Pid),
-    ("%CPU", ProcessColumn::Cpu),
-    ("%MEM", ProcessColumn::Memory),
-    ("VSZ", ProcessColumn::Virtual),
-    ("RSS", ProcessColumn::Resident),
-    ("TTY", ProcessColumn::Terminal),
-    ("STAT", ProcessColumn::State),
-    ("START", ProcessColumn::Start),
-    ("TIME", ProcessColumn::Time),
-    ("COMMAND", ProcessColumn::Command),
-];
+const USERS: &str = "user,pid,%cpu,%mem,vsz,rss,tname,stat,start,time,command";
 
 /// The columns of `ps` without options.
-const SHORT: [(&str, ProcessColumn); 4] = [
-    ("PID", ProcessColumn::Pid),
-    ("TTY", ProcessColumn::Terminal),
-    ("TIME", ProcessColumn::Time),
-    ("CMD", ProcessColumn::Command),
-];
+const SHORT: &str = "pid,tname,time,cmd";
 
 /// Returns the columns that the given `ps` options select, with their titles.
 fn columns(arguments: &str) -> Result<Vec<(String, ProcessColumn)>, HttpError> {
@@ -131,8 +105,8 @@ fn columns(arguments: &str) -> Result<Vec<(String, ProcessColumn)>, HttpError> {
         };
         for flag in flags.chars() {
             match flag {
-                'f' if has_dash => preset = Some(&FULL[..]),
-                'u' if !has_dash => preset = Some(&USERS[..]),
+                'f' if has_dash => preset = Some(FULL),
+                'u' if !has_dash => preset = Some(USERS),
                 // These `ps` options do not change the columns. They only select processes or allow
                 // longer lines.
                 'e' | 'A' | 'a' | 'x' | 'w' => {}
@@ -144,8 +118,8 @@ fn columns(arguments: &str) -> Result<Vec<(String, ProcessColumn)>, HttpError> {
         }
     }
     if named.is_empty() {
-        let preset = preset.unwrap_or(if arguments.trim().is_empty() { &FULL[..] } else { &SHORT[..] });
-        return Ok(preset.iter().map(|(title, column)| ((*title).to_owned(), *column)).collect());
+        let preset = preset.unwrap_or(if arguments.trim().is_empty() { FULL } else { SHORT });
+        return preset.split(',').map(named_column).collect();
     }
     if named.iter().any(|(_, column)| *column == ProcessColumn::Pid) {
         Ok(named)

@@ -10,9 +10,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use skep_image::{Image, ImageConfig, ImageError};
-use skep_runtime::container::{
-    ExecSpec, ProcessInfo, ProgramStreams, ResourceUsage, RunningExec, StreamSelection, TerminalSize,
-};
+use skep_runtime::container::{ExecSpec, ProgramStreams, RunningExec, StreamSelection};
 use skep_runtime::{
     ContainerExit, ContainerId, ContainerInfo, ContainerSpec, ContainerStatus, Resources, Runtime, RuntimeError,
 };
@@ -372,10 +370,6 @@ impl MachineAccess for FakeMachine {
         .await
     }
 
-    async fn resize(&self, id: &ContainerId, _: TerminalSize) -> Result<(), RuntimeError> {
-        self.change_run("resize", id, |_| Ok(())).await
-    }
-
     async fn exec(&self, id: &ContainerId, _: ExecSpec, _: StreamSelection) -> Result<RunningExec, RuntimeError> {
         let code = self.change("exec", id, |state| Ok(state.exec_codes.pop())).await?;
         let (sender, exit) = watch::channel(code);
@@ -385,14 +379,6 @@ impl MachineAccess for FakeMachine {
         }
         let streams = ProgramStreams { stdout: Some(output("checked")), ..ProgramStreams::default() };
         Ok(RunningExec { pid: 0, streams, terminal: None, exit })
-    }
-
-    async fn usage(&self, _: &ContainerId) -> Result<ResourceUsage, RuntimeError> {
-        Ok(ResourceUsage { pids: 1, ..ResourceUsage::default() })
-    }
-
-    async fn processes(&self, _: &ContainerId) -> Result<Vec<ProcessInfo>, RuntimeError> {
-        Ok(vec![ProcessInfo::default()])
     }
 
     async fn image(&self, reference: &str) -> Result<Image, ImageError> {

@@ -7,6 +7,7 @@ use skep_image::ImageConfig;
 use skep_runtime::container::{ExecSpec, ProgramStreams, StreamSelection};
 
 use super::*;
+use crate::container::access::FilesAccess;
 use crate::container::{
     ContainerError, HealthCheck, HealthStatus, HealthTest, UpdateRequest, VolumeMount, WaitCondition,
 };
@@ -362,17 +363,21 @@ async fn container_waits_to_start_while_its_files_are_in_use() {
     let bed = TestBed::new(1);
     let containers = bed.open().await;
     create(&containers, "x1", config("sleep")).await;
-    let files = containers.find_files("x1").await.unwrap();
-    assert_eq!((files.pid, files.layers.len()), (None, 1));
-    assert!(files.home.ends_with(containers.get("x1").unwrap().id));
+    let found = containers.find_files("x1", FilesAccess::Own).await.unwrap();
+    assert_eq!((found.files.pid, found.files.layers.len()), (None, 1));
+    assert!(found.files.home.ends_with(containers.get("x1").unwrap().id));
     let start = containers.start("x1");
     tokio::pin!(start);
     assert!(tokio::time::timeout(Duration::from_secs(9), &mut start).await.is_err());
-    drop(files);
+    drop(found);
     assert!(start.await.unwrap());
-    assert_eq!(containers.find_files("x1").await.unwrap().pid, Some(7));
+    assert_eq!(containers.find_files("x1", FilesAccess::Own).await.unwrap().files.pid, Some(7));
     create(&containers, "x2", removed_at_end("sleep")).await;
-    assert_eq!(containers.find_files("x2").await.unwrap().pid, Some(7), "the files exist with the first run");
+    assert_eq!(
+        containers.find_files("x2", FilesAccess::Own).await.unwrap().files.pid,
+        Some(7),
+        "the files exist with the first run"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,13 +4,12 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::num::NonZeroU64;
-use std::sync::Arc;
 
 use skep_runtime::disk::{SHORT_RESPONSE_TIME, check_responds};
 
 use super::{StoredVolume, Volumes};
 use crate::random::random;
-use crate::volume::directories::{RECORD, file_error};
+use crate::volume::directories::file_error;
 use crate::volume::fingerprint::{Fingerprints, data_id};
 use crate::volume::record::{CarriedIdentity, VolumeRecord};
 use crate::volume::{VolumeError, options};
@@ -73,9 +72,7 @@ impl Volumes {
         }
         self.inner.changes.send_replace(());
     }
-}
 
-impl Volumes {
     fn read_identity(&self, name: &str, volume: &StoredVolume) -> Result<Option<VolumeIdentity>, VolumeError> {
         // The files of a device are visible only while a container uses them.
         let dir = if volume.is_plain() { self.inner.dir.data(name) } else { self.inner.dir.volume(name) };
@@ -106,11 +103,6 @@ impl Volumes {
         let mut record = VolumeRecord::clone(&self.existing(name)?.record);
         let fingerprint = self.inner.fingerprints.of_directory(&self.inner.dir.data(name)).ok();
         record.identity = Some(CarriedIdentity { id: data_id(&[&random::<16>()]), generation: 0, fingerprint });
-        let path = self.inner.dir.volume(name).join(RECORD);
-        skep_common::disk::replace(&path, &record.to_bytes(), 0o644, true).map_err(file_error("write", &path))?;
-        if let Some(volume) = self.inner.state.lock().volumes.get_mut(name) {
-            volume.record = Arc::new(record);
-        }
-        Ok(())
+        self.replace_record(name, record)
     }
 }

@@ -136,7 +136,7 @@ fn volume_in_use_cannot_be_removed() {
 }
 
 #[test]
-fn named_volumes_are_not_pruned_by_default() {
+fn prune_removes_only_unused_volumes() {
     let machine = MachineAccess::new();
     let volumes = machine.open();
     let anonymous = [(); 3].map(|()| volumes.create(NewVolume::default()).unwrap());
@@ -144,15 +144,11 @@ fn named_volumes_are_not_pruned_by_default() {
     fs::write(anonymous[0].path.join("file"), [0; 100]).unwrap();
     volumes.create(named("named")).unwrap();
     volumes.reserve(&anonymous[1].name, "c").unwrap();
-    let is_kept = |volume: &Volume| volume.name == anonymous[2].name;
-    assert_eq!(volumes.prune(false, &is_kept).unwrap(), (vec![anonymous[0].name.clone()], 100));
-    let (mut removed, _) = volumes.prune(true, &|_| false).unwrap();
-    removed.sort();
-    let mut expected = vec![anonymous[2].name.clone(), "named".to_owned()];
-    expected.sort();
-    assert_eq!(removed, expected);
+    assert_eq!(volumes.prune_one(&anonymous[0].name).unwrap(), 100);
+    assert!(matches!(volumes.prune_one(&anonymous[1].name), Err(VolumeError::InUse { .. })));
+    volumes.prune_one(&anonymous[2].name).unwrap();
+    volumes.prune_one("named").unwrap();
     assert_eq!(volumes.list().len(), 1);
-    assert_eq!(machine.events().last().unwrap(), "prune ");
 }
 
 #[test]

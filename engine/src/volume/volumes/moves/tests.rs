@@ -51,7 +51,7 @@ fn request() -> NewVolume {
 fn prune_keeps_files_that_came_from_another_machine() {
     let target = Disk::new("b");
     Disk::with_volume("a", "1").move_to(&target, "m", "1");
-    target.open().prune(true, &|_| false).unwrap();
+    assert!(matches!(target.open().prune_one("data"), Err(VolumeError::Bound { .. })));
     assert_eq!(target.content().unwrap(), "1");
 }
 

@@ -77,7 +77,7 @@ fn prune_keeps_a_volume_that_its_slot_has_left() {
     let id = std::num::NonZeroU64::new(1);
     volumes.bind(vec![BoundCopy { source: "data".into(), service: "db".into(), id, is_filled: true, is_in_use: true }]);
     volumes.bind(Vec::new());
-    assert_eq!(volumes.prune(true, &|_| false).unwrap().0, [""; 0]);
+    assert!(matches!(volumes.prune_one("data"), Err(VolumeError::Bound { .. })));
 }
 
 #[test]
@@ -102,8 +102,7 @@ fn prune_keeps_the_files_of_a_service_without_a_list_from_the_managers() {
         if is_old {
             volumes.mark_old("db", "n2").unwrap();
         }
-        let (removed, _) = machine.open().prune(true, &|_| false).unwrap();
-        assert_eq!(removed.is_empty(), is_kept, "{row:?}");
+        assert_eq!(machine.open().prune_one("db").is_err(), is_kept, "{row:?}");
     }
 }
 
