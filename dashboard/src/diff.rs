@@ -14,7 +14,7 @@ pub(crate) fn between(old: &pb::SpecRecord, new: &pb::SpecRecord) -> Markup {
     let lines = lines(&old, &new);
     html! {
         code.diff { @for DiffLine { field, is_new, text } in lines.iter().take(LINES_MAX) {
-            @let (name, value) = text.split_once('=').filter(|_| field.ends_with("env")).unwrap_or((text, ""));
+            @let (name, value) = text.split_once('=').filter(|_| field.ends_with("Env")).unwrap_or((text, ""));
             @let line = html! {
                 (shorten(&format!("{field}: {name}")))
                 @if !value.is_empty() { details { summary { "value" } (shorten(value)) } }
@@ -23,5 +23,22 @@ pub(crate) fn between(old: &pb::SpecRecord, new: &pb::SpecRecord) -> Markup {
         } }
         @if lines.is_empty() { p.muted { "No visible field differs." } }
         @if lines.len() > LINES_MAX { p.muted { code { "skep service diff" } " shows " (lines.len() - LINES_MAX) " more lines." } }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn value_of_a_variable_is_folded() {
+        let record = |variable: &str| {
+            let container = pb::ContainerSpec { env: vec![variable.to_owned()], ..Default::default() };
+            let task = pb::TaskSpec { container: Some(container), ..Default::default() };
+            let spec = pb::ServiceSpec { task: Some(task), ..Default::default() };
+            pb::SpecRecord { spec: Some(spec.into()), ..Default::default() }
+        };
+        let page = between(&record("KEY=old"), &record("KEY=new")).into_string();
+        assert!(page.contains("+ Env: KEY<details><summary>value</summary>new</details>"), "{page}");
     }
 }
