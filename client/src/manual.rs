@@ -16,7 +16,7 @@ use crate::exit::Exit;
 pub(crate) fn run(dir: &Path) -> anyhow::Result<Exit> {
     let mut skep = crate::definitions();
     skep.build();
-    write_pages(&skep, dir).with_context(|| format!("failed to write the manual pages to {}", dir.display()))?;
+    write_pages(&skep, dir).with_context(|| format!("write the manual pages to {}", dir.display()))?;
     Ok(Exit::Done)
 }
 

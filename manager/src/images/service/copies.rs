@@ -90,7 +90,7 @@ impl ImageService {
         self.copy(&parts, &sources, preferred, &mut copies).await;
         let (name, count) = (image.repository.clone(), copies.holders.len());
         if count < records::copies_wanted(&self.store.read()) {
-            let silent = "the other nodes do not answer ; see `skep node ls`";
+            let silent = "the other nodes do not answer; see `skep node ls`";
             let reason = copies.failures.pop().unwrap_or_else(|| silent.to_owned());
             return Err(ClusterImageError::Copies { name, reason });
         }
