@@ -67,7 +67,7 @@ pub trait Executor: Send + Sync + 'static {
     /// Starts a prepared task.
     ///
     /// # Errors
-    /// If the program could not be executed. The container stays until it is removed.
+    /// If the program could not be executed.
     async fn start(&self, task: TaskId) -> Result<Started, ExecError>;
 
     /// Waits until a started task has passed its post-start hooks and its first health check. The

@@ -117,8 +117,7 @@ async fn refused_targets(runtime: &Arc<Runtime>) -> Vec<pb::RefusedTarget> {
 }
 
 /// Returns whether an interface of this machine has the address.
-#[must_use]
-pub fn has_address(address: IpAddr) -> bool {
+fn has_address(address: IpAddr) -> bool {
     !std::net::UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
 }
 

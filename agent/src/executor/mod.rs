@@ -64,7 +64,7 @@ mod volume_moves;
 pub use api_socket::ApiSocketServer;
 pub use cluster_images::{ExchangeError, ImageExchange};
 pub use inventory::{data_of_services, data_refusal, required_copies, with_scratch_recorded};
-pub use load::{disk_space, has_address};
+pub use load::disk_space;
 pub use manager::{Sessions, ask_leader};
 pub use run::RuntimeExecutor;
 pub use supervisor::{TaskSettings, remove_task_files};

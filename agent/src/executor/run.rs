@@ -141,9 +141,7 @@ impl RuntimeExecutor {
         let request = NewContainer { name, id: Some(order.task.container_id()), config, is_transient: true };
         self.containers.create(request).await.map_err(|error| container_failed("create the container", error))?;
         drop(choice);
-        if let Err(error) = self.create_steps(order.task, steps).await {
-            return self.remove_unstarted(order.task).await.and(Err(error));
-        }
+        self.create_steps(order.task, steps).await?;
         self.follow_logs(order, Vec::new());
         Ok(())
     }
@@ -167,14 +165,6 @@ impl RuntimeExecutor {
             Ok(()) | Err(ContainerError::NotFound { .. }) => Ok(()),
             Err(error) => Err(container_failed("remove the container", error)),
         }
-    }
-
-    /// Removes a container that was never started. It holds its addresses and generic resources, which the managers
-    /// give to other tasks, and it has no logs to keep.
-    async fn remove_unstarted(&self, task: TaskId) -> Result<(), ExecError> {
-        let id = container_id(&self.runtime, task);
-        let is_unstarted = self.runtime.inspect(&id).is_ok_and(|info| info.status == ContainerStatus::Created);
-        if is_unstarted { self.remove_container(&id).await } else { Ok(()) }
     }
 
     /// Returns the grace period in the spec of a task.
@@ -404,7 +394,12 @@ impl Executor for RuntimeExecutor {
         self.unstarted.forget(task);
         let hook_time = self.networks.drain(task, own_grace).await;
         let exit = self.stop_program(task, hook_time, grace).await?;
-        self.remove_unstarted(task).await?;
+        // A container that was never started holds its addresses and generic resources, which the managers now give
+        // to other tasks. It has no logs to keep.
+        let id = container_id(&self.runtime, task);
+        if self.runtime.inspect(&id).is_ok_and(|info| info.status == ContainerStatus::Created) {
+            self.remove_container(&id).await?;
+        }
         Ok(exit)
     }
 

@@ -48,7 +48,7 @@ pub struct TaskMachine {
     retry_at: Option<Moment>,
     /// `Some` if the task must be removed. `Some(true)` also kills the program immediately.
     forget: Option<bool>,
-    /// Whether the program may still be running although the task is already in a final state.
+    /// Whether the container may still run, or hold its addresses, although the task is already in a final state.
     may_still_run: bool,
     start_allowed: bool,
     /// The error text for the user. Set when the node was disconnected for too long.

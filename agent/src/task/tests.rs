@@ -311,6 +311,7 @@ fn task_state_is_restored_from_the_container() {
         (Accepted, Some(Recovered::Starting(started())), Starting, TaskEffect::Start),
         (Running, Some(Recovered::Starting(started())), Running, TaskEffect::Wait),
         (Failed, Some(Recovered::Starting(started())), Failed, TaskEffect::Stop(true)),
+        (Shutdown, Some(Recovered::Created), Shutdown, TaskEffect::Stop(true)),
         (Running, Some(Recovered::Exited(exit(0))), Complete, TaskEffect::Report),
         (Running, Some(Recovered::Exited(exit(9))), Failed, TaskEffect::Report),
         (Running, None, Shutdown, TaskEffect::Report),

@@ -34,7 +34,7 @@ impl TaskMachine {
 
     pub(super) fn recovered(&mut self, now: Moment, found: Option<Recovered>) -> Vec<TaskEffect> {
         match found {
-            Some(Recovered::Running(_) | Recovered::Starting(_)) if self.state.is_terminal() => {
+            Some(Recovered::Running(_) | Recovered::Starting(_) | Recovered::Created) if self.state.is_terminal() => {
                 self.may_still_run = true
             }
             Some(Recovered::Running(started) | Recovered::Starting(started)) if self.state == TaskState::Running => {
