@@ -40,19 +40,25 @@ pub(crate) struct NodeAddresses {
 /// # Errors
 /// If the kernel cannot list them.
 pub(crate) fn candidates() -> anyhow::Result<Vec<AddressCandidate>> {
-    let listed = nix::ifaddrs::getifaddrs().context("list this machine's addresses")?;
-    let address = |storage: nix::sys::socket::SockaddrStorage| {
-        let v4 = storage.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
-        v4.or_else(|| storage.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
-    };
     let machine = MachineNetwork::read(BRIDGE_NAME, &[])?;
-    let own = |name: &str| name == BRIDGE_NAME;
-    let found = listed.filter(|entry| !own(&entry.interface_name)).filter_map(|entry| {
-        let address = address(entry.address?)?;
-        let is_for_containers = machine.is_own(&entry.interface_name) || is_inner_bridge(&entry.interface_name);
-        Some(AddressCandidate { interface: entry.interface_name, address, is_for_containers })
+    let found = by_interface()?.filter(|(interface, _)| interface != BRIDGE_NAME).map(|(interface, address)| {
+        let is_for_containers = machine.is_own(&interface) || is_inner_bridge(&interface);
+        AddressCandidate { interface, address, is_for_containers }
     });
     Ok(found.collect())
+}
+
+/// Returns each address of this machine with the name of its interface.
+///
+/// # Errors
+/// If the kernel cannot list them.
+pub(crate) fn by_interface() -> anyhow::Result<impl Iterator<Item = (String, IpAddr)>> {
+    let listed = nix::ifaddrs::getifaddrs().context("list this machine's addresses")?;
+    Ok(listed.filter_map(|entry| {
+        let storage = entry.address?;
+        let v4 = storage.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
+        Some((entry.interface_name, v4.or_else(|| storage.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))?))
+    }))
 }
 
 /// Parses a listen address of the form `[IP][:PORT]`. A missing IP means all IPv4 and IPv6

@@ -1,4 +1,4 @@
-//! Opens and removes the unix sockets of the daemon.
+//! Opens and serves the unix sockets of the daemon.
 
 use std::convert::Infallible;
 use std::fs;

@@ -70,6 +70,6 @@ pub(super) fn follow(data_dir: &Path, swarm: SwarmFile) -> SwarmFile {
 /// Returns a warning if the machine no longer has the advertised address.
 pub(super) fn warning(data_dir: &Path, swarm: &SwarmFile) -> Option<String> {
     let AddressRecord { address, .. } = read(data_dir, swarm)?;
-    let is_lost = !skep_agent::executor::has_address(address);
+    let is_lost = address::by_interface().ok()?.all(|(_, own)| own != address);
     is_lost.then(|| format!("this machine no longer has {address}, so other nodes cannot reach it; {LOST_CURE}"))
 }
