@@ -14,7 +14,7 @@ pub(crate) fn between(old: &pb::SpecRecord, new: &pb::SpecRecord) -> Markup {
     let lines = lines(&old, &new);
     html! {
         code.diff { @for DiffLine { field, is_new, text } in lines.iter().take(LINES_MAX) {
-            @let (name, value) = text.split_once('=').filter(|_| field.ends_with("Env")).unwrap_or((text, ""));
+            @let (name, value) = split_at_value(field, text);
             @let line = html! {
                 (shorten(&format!("{field}: {name}")))
                 @if !value.is_empty() { details { summary { "value" } (shorten(value)) } }
@@ -24,6 +24,12 @@ pub(crate) fn between(old: &pb::SpecRecord, new: &pb::SpecRecord) -> Markup {
         @if lines.is_empty() { p.muted { "No visible field differs." } }
         @if lines.len() > LINES_MAX { p.muted { code { "skep service diff" } " shows " (lines.len() - LINES_MAX) " more lines." } }
     }
+}
+
+/// Splits a text before the values of its variables, which a shared screen must not reveal. A hook has its own variables.
+fn split_at_value<'a>(field: &str, text: &'a str) -> (&'a str, &'a str) {
+    let mark = if field.ends_with("Env") { "=" } else { "Env=" };
+    text.split_once(mark).unwrap_or((text, ""))
 }
 
 #[cfg(test)]
@@ -40,5 +46,6 @@ mod tests {
         };
         let page = between(&record("KEY=old"), &record("KEY=new")).into_string();
         assert!(page.contains("+ Env: KEY<details><summary>value</summary>new</details>"), "{page}");
+        assert_eq!(split_at_value("PreStop", r#"{Env=["KEY=new"]}"#), ("{", r#"["KEY=new"]}"#));
     }
 }
