@@ -103,8 +103,7 @@ impl AliasChain {
     }
 }
 
-/// Creates the chains of a port alias in this thread's network namespace. Skips the chains that
-/// already exist.
+/// Creates a chain of a port alias in this thread's network namespace, unless it exists.
 pub(crate) fn add_port_alias(alias: PortAlias, chain: AliasChain) -> io::Result<()> {
     let mut socket = Socket::open(Family::Netfilter)?;
     let mut add = |chain: AliasChain, family, hook: ChainHook| {

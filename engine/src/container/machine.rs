@@ -24,8 +24,8 @@ use crate::volume::{ANONYMOUS, NewVolume, Volume, VolumeError, Volumes};
 pub(super) trait MachineAccess: Debug + Send + Sync {
     /// Returns the current time in Unix nanoseconds.
     fn now_ns(&self) -> u64;
-    /// Returns the runtime. The engine needs it to access the files of a container, and to change
-    /// the networks of a running container.
+    /// Returns the runtime. The engine needs it to access the files, terminal, processes and usage of a
+    /// container, and to change the networks of a running container.
     fn runtime(&self) -> &Arc<Runtime>;
     fn volumes(&self) -> &Volumes;
     fn network_host(&self) -> Arc<dyn NetworkHost>;

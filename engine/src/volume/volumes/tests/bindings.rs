@@ -102,7 +102,8 @@ fn prune_keeps_the_files_of_a_service_without_a_list_from_the_managers() {
         if is_old {
             volumes.mark_old("db", "n2").unwrap();
         }
-        assert_eq!(machine.open().prune_one("db").is_err(), is_kept, "{row:?}");
+        let volumes = machine.open();
+        assert_eq!((volumes.prune_one("db").is_err(), volumes.get("db").is_ok()), (is_kept, is_kept), "{row:?}");
     }
 }
 

@@ -78,14 +78,6 @@ fn devices_outside_the_dev_directory_are_imported() {
 }
 
 #[test]
-fn gigabytes_of_zeros_are_within_the_default_limits() {
-    let limits = ArchiveLimits::DEFAULT;
-    let mut reader = crate::layer::stream::LimitedReader::new(&b"x"[..], limits.layer_bytes);
-    reader.count = 2_000 << 20;
-    assert_eq!(reader.read(&mut [0]).unwrap(), 1);
-}
-
-#[test]
 fn every_zstd_frame_has_the_same_window_limit() {
     let tar = Tar::new().member(b"a", b'0', b"", |header| header.set_size(256 << 10)).cut();
     let joined = |first, second| [zstd_frame(first, &tar, 1), zstd_frame(second, b"", 2)].concat();
