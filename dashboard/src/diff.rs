@@ -42,7 +42,7 @@ mod tests {
             let container = pb::ContainerSpec { env: vec![variable.to_owned()], ..Default::default() };
             let task = pb::TaskSpec { container: Some(container), ..Default::default() };
             let spec = pb::ServiceSpec { task: Some(task), ..Default::default() };
-            pb::SpecRecord { spec: Some(spec.into()), ..Default::default() }
+            pb::SpecRecord { spec: Some(spec), ..Default::default() }
         };
         let page = between(&record("KEY=old"), &record("KEY=new")).into_string();
         assert!(page.contains("+ Env: KEY<details><summary>value</summary>new</details>"), "{page}");
