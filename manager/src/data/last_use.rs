@@ -3,6 +3,8 @@
 //! The spec does not tell. After a rollback, no task may have run on its data yet. And after a failed update, a task
 //! of the earlier spec goes on with other data. So each claim that a slot leaves gets the next turn at its path.
 
+use std::collections::BTreeSet;
+
 use skep_proto::model::{Service, Task, TaskState};
 
 use super::tie::is_same_path;
@@ -66,7 +68,14 @@ impl State {
             claims.extend(others.map(|it| DataClaim { abandoned_turn: 1, ..it.clone() }));
             claims.push(DataClaim { abandoned_turn: 0, ..last.clone() });
         }
-        if claims.is_empty() { vec![removal] } else { vec![removal, Change::SetDataClaims(claims)] }
+        if claims.is_empty() {
+            return vec![removal];
+        }
+        // These claims get their time of leaving later. So must the other copies, or a successor would take a wrong one.
+        let sources: BTreeSet<&String> = claims.iter().map(|it| &it.source).collect();
+        let own = self.claims().of_service(&service.spec.name.folded());
+        let copies = own.filter(|it| it.is_filled() && !it.is_hold() && sources.contains(&it.source)).cloned();
+        vec![removal, Change::SetDataClaims(copies.chain(claims.clone()).collect())]
     }
 
     /// Returns whether a program runs on the data of a claim. It can write before its health check has passed.

@@ -32,6 +32,34 @@ fn deploy_after_a_rollback_is_compared_with_the_volume_to_which_the_service_has_
 }
 
 #[test]
+fn copy_to_which_a_deploy_returns_keeps_its_rank_before_that_of_a_second_replica() {
+    for is_renamed in [false, true] {
+        let on = |source| spread(in_stack("a", "db", source));
+        let (mut swarm, _) = Swarm::with_stack(&[on("pg15")]);
+        swarm.deploy(&[on("pg16")], allowing("db")).unwrap();
+        let mut service = swarm.named("a_db");
+        let original = swarm.copies(service);
+        swarm.scale(service, 2);
+        swarm.roll_back("a").unwrap();
+        swarm.deploy(&[on("pg15")], allowing("db")).unwrap();
+        swarm.deploy(&[on("pg16")], allowing("db")).unwrap();
+        assert_eq!(swarm.copies(service), original);
+        if is_renamed {
+            // Another write comes before the leader's next look at the claims.
+            for changes in [removal(&swarm.world.state, swarm.world.service(service)), Vec::new()] {
+                swarm.world.commit_only(&[Transaction { changes, at: swarm.world.now }]);
+            }
+            swarm.settle();
+            service = swarm.start(spec("pg", replicas(1), "pg16"));
+        } else {
+            swarm.scale(service, 0);
+            swarm.scale(service, 1);
+        }
+        assert_eq!(swarm.copies(service), original, "{is_renamed}");
+    }
+}
+
+#[test]
 fn deploy_after_a_rollback_does_not_call_the_later_volume_older() {
     let (mut swarm, _) = Swarm::with_stack(&[in_stack("a", "db", "pg15")]);
     swarm.deploy(&[in_stack("a", "db", "pg16")], allowing("db")).unwrap();
