@@ -55,6 +55,23 @@ fn command_and_task_name_a_kill_at_the_end_of_the_grace_period() {
 }
 
 #[test]
+fn program_that_installs_its_handler_after_the_stop_signal_gets_the_signal_again() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = &single(&network);
+    // The hook ends the start of the program. Its handler comes later than the signal, unless the machine stalls.
+    let script = "until [ -e /go ]; do sleep 0.1; done; sleep 2; trap exit TERM; sleep 999 & wait";
+    let file = format!(
+        "services: {{db: {{image: tools, command: [sh, -c, \"{script}\"], stop_grace_period: 1h, \
+         pre_stop: [{{command: [sh, -c, ': >/go']}}], deploy: {{update_config: {{monitor: 1ms}}}}}}}}"
+    );
+    machine.skep_with(&["stack", "deploy", "--resolve-image", "never", "-c", "-", "shop"], file.as_bytes()).ok();
+    machine.skep(&["service", "scale", "--timeout", "60s", "shop_db=0"]).ok();
+}
+
+#[test]
 fn connection_to_a_lost_node_ends_when_the_replacement_is_ready() {
     if !can_run() {
         return;

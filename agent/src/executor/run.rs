@@ -31,7 +31,7 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 
 use self::image_volumes::UnstartedTasks;
-use self::stop_signals::{SIGKILL, StopSignals};
+use self::stop_signals::{SIGKILL, StopSignals, repeat_when_handled};
 use super::cluster_images::ImageExchange;
 use super::container::{container_id, exited, pinned_or_own, recovered, spec, started, task_id};
 use super::describe::describe_machine;
@@ -201,7 +201,9 @@ impl RuntimeExecutor {
             self.supervisor.before_stop(task, hook_time).await;
             self.signals.record(task, grace);
         }
+        let is_signal_lost = is_running && !self.runtime.handles_stop_signal(&id);
         let stopped = tokio::select! {
+            never = Box::pin(repeat_when_handled(&self.runtime, &id)), if is_signal_lost => match never {},
             stopped = self.containers.stop(id.as_str(), StopRequest { signal: None, timeout: Some(grace) }) => stopped,
             never = Box::pin(self.kill_unless_working(task, grace)) => match never {},
         };

@@ -15,6 +15,12 @@ impl Runtime {
         let init = container.live_state.lock().init;
         init.is_some_and(|init| handles(init.pid, container.record.stop_signal))
     }
+
+    /// Returns the number of the signal that stops a container.
+    #[must_use]
+    pub fn stop_signal(&self, id: &ContainerId) -> Option<i32> {
+        self.registry.get(id).ok().map(|container| container.record.stop_signal)
+    }
 }
 
 /// Returns whether a process catches, blocks or awaits a signal.

@@ -1,16 +1,22 @@
 //! Remembers the stop signals of tasks, to tell a kill at the end of the grace period from other exits.
+//! Repeats a signal that came too early.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use skep_proto::model::TaskId;
 use skep_proto::model::stop::kill_reason;
-use tokio::time::Instant;
+use skep_runtime::{ContainerId, Runtime};
+use tokio::time::{Instant, sleep};
 
 use crate::order::Exited;
 
 pub(super) const SIGKILL: i32 = 9;
+
+const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// The exit code after SIGKILL.
 const CODE_KILLED: i32 = 128 + SIGKILL;
@@ -38,6 +44,22 @@ impl StopSignals {
         let reason = signal.filter(|(at, grace)| is_kill(&exit, at.elapsed(), *grace)).map(|it| kill_reason(it.1));
         Exited { error: exit.error.or(reason), ..exit }
     }
+}
+
+/// Sends the stop signal again when the program has begun to handle it. The kernel has dropped the first one, as it does
+/// for the first process of a container that has no handler yet.
+pub(super) async fn repeat_when_handled(runtime: &Arc<Runtime>, id: &ContainerId) -> Infallible {
+    // A shell blocks all signals for a moment while it starts a command, so one look is not enough.
+    let mut looks = 0;
+    while looks < 2 {
+        sleep(LOOK_EVERY).await;
+        looks = if runtime.handles_stop_signal(id) { looks + 1 } else { 0 };
+    }
+    if let Some(signal) = runtime.stop_signal(id) {
+        // The program may have ended just now.
+        let _ = runtime.signal(id, signal).await;
+    }
+    std::future::pending().await
 }
 
 /// A user who sets no grace period asks for the kill.
