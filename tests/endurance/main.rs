@@ -109,9 +109,10 @@ impl Settings {
     fn faults(&self) -> Result<Vec<Fault>> {
         let mut faults = Fault::all(&self.stack);
         if let Some(text) = self.only.iter().find(|text| !faults.iter().any(|fault| fault.name.contains(*text))) {
-            return Err(
-                format!("no fault has `{text}` in its name; the table in benches/README.md has the names").into()
-            );
+            return Err(format!(
+                "no fault has `{text}` in its name; the table in tests/endurance/README.md has the names"
+            )
+            .into());
         }
         let is_selected =
             |fault: &Fault| self.only.is_empty() || self.only.iter().any(|text| fault.name.contains(text));
