@@ -8,6 +8,7 @@ use site::{SshMachine, SshSite};
 
 use crate::support::{ELECTION, SOON, busybox_tar, can_run, wait_for, wait_for_value};
 use crate::upgrade::last_release;
+use crate::upgrade::running::build_last_release;
 
 /// Founds a swarm in which a pause of the test machine causes no election.
 const INIT: &str = "swarm init --raft-election 4s --dispatcher-heartbeat 2s";
@@ -225,6 +226,23 @@ fn upgrade_keeps_all_tasks_and_answers_all_requests() {
     assert_eq!(tasks(), before);
     site.servers.iter().for_each(|server| drop(server.sh("cmp /in/skep /proc/$(cat /run/skep.pid)/exe").ok()));
     assert_has(&site.operator.sh(upgrade).ok(), &["Upgraded 0 of 3 nodes."]);
+}
+
+#[test]
+#[ignore = "builds the last release"]
+fn machine_joins_a_swarm_of_the_last_release_which_is_then_upgraded() {
+    if !can_run() {
+        return;
+    }
+    let site = SshSite::new(2);
+    std::fs::copy(build_last_release(), site.shared.path().join("old")).unwrap();
+    install_by_hand(&site.servers[0], "/in/old");
+    site.servers[0].sh(&format!("skep {INIT}")).ok();
+    let add = "skep -H ssh://10.99.0.11 node add 10.99.0.12 2>&1";
+    assert_has(&site.operator.sh(add).ok(), &["ready as the worker m2", "are not tested"]);
+    let upgraded = site.operator.sh("skep -H ssh://10.99.0.11 swarm upgrade --monitor 1s").ok();
+    assert_has(&upgraded, &["m2: already runs", "Upgraded 1 of 2 nodes."]);
+    assert_has(&site.operator.sh(add).ok(), &["reaches the other nodes"]);
 }
 
 #[test]

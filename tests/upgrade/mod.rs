@@ -33,7 +33,7 @@ mod history;
 mod machine;
 mod rights;
 mod routes;
-mod running;
+pub(crate) mod running;
 mod snapshots;
 mod stored;
 mod wire;

@@ -29,7 +29,7 @@ services: {store: {<<: *box, volumes: ['stock:/data']}}
 volumes: {stock: {}}";
 
 /// Builds the last release from the git history, and returns the path of its binary.
-fn build_last_release() -> PathBuf {
+pub(crate) fn build_last_release() -> PathBuf {
     let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade/build-release"));
     CommandResult::of(script.arg(LAST_RELEASE).stderr(Stdio::inherit()).output().unwrap()).ok().trim().into()
 }

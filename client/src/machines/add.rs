@@ -449,7 +449,7 @@ async fn join(swarm: &Daemon, login: &Login, advertised: String, flags: &NodeAdd
     let copy_notice = until(flags.timeout, || await_session(login)).await?;
     ensure!(copy_notice.is_empty(), "add the machine: {copy_notice}");
     until(flags.timeout, || store_address(swarm, &id, login.address())).await?;
-    until(flags.timeout, || nodes::examine(swarm, &id)).await?;
+    until(flags.timeout, || nodes::require_working(swarm, login)).await?;
     let info = login.info().await?;
     login.say(format!("ready as the {} {}", if info.manager { "manager" } else { "worker" }, info.hostname))?;
     Ok(id)

@@ -16,6 +16,7 @@ use crate::connect::Daemon;
 use crate::error::{CommandError, all};
 use crate::exit::Exit;
 use crate::network::faults;
+use crate::output::print_to_stderr;
 
 /// The nodes open their data path only while the swarm publishes a port. This service has a port, but
 /// no task. If a command is interrupted, the next one removes the service.
@@ -33,8 +34,16 @@ const SETTLE_TIME: Duration = Duration::from_secs(15);
 /// Tests the ports between each of these machines, which come with their node ids, and the other nodes.
 pub(super) async fn test(swarm: &Daemon, added: &[(Login, Vec<u8>)], limit: Duration) -> anyhow::Result<()> {
     let nodes = until(limit, || nodes::list(swarm)).await?;
-    if nodes.iter().filter(|node| node.is_up).count() < 2 {
+    let (old, new): (Vec<_>, Vec<_>) =
+        nodes.iter().filter(|it| it.is_up).partition(|it| it.version.starts_with("0.4."));
+    if old.len() + new.len() < 2 {
         return Ok(());
+    }
+    if !old.is_empty() && !new.is_empty() {
+        return print_to_stderr(
+            "WARNING: the ports between the nodes are not tested, because only some of them run 0.4; run `skep swarm \
+             upgrade`, and then this command again",
+        );
     }
     let request = pb::CreateServiceRequest { spec: Some(Box::new(spec())), ..Default::default() };
     match despite_election(|| async { swarm.control().create_service(request.clone()).await }).await? {
@@ -74,13 +83,19 @@ fn spec() -> pb::ServiceSpec {
     }
 }
 
+async fn examine(swarm: &Daemon, id: &[u8]) -> anyhow::Result<pb::NetworkReport> {
+    let report = swarm.tunnels().get_network_report(pb::NetworkReportRequest { node: id.to_vec() }).await?.into_inner();
+    ensure!(report.is_complete, "use the node: it has not received its networks; see `skep network doctor --all`");
+    Ok(report)
+}
+
 async fn data_path_faults(
     swarm: &Daemon,
     id: &[u8],
     nodes: &[KnownNode],
     settled: Instant,
 ) -> anyhow::Result<Vec<String>> {
-    let mut report = nodes::examine(swarm, id).await?;
+    let mut report = examine(swarm, id).await?;
     let is_at = |address: &str, is_up: bool| nodes.iter().any(|node| node.ip == address && node.is_up == is_up);
     report.paths.retain(|path| is_at(&path.address, true) || !is_at(&path.address, false));
     let mut found = faults(&report);
@@ -96,7 +111,7 @@ async fn data_path_faults(
 async fn fault_of_own_edge(swarm: &Daemon, id: &[u8], nodes: &[KnownNode]) -> anyhow::Result<Option<String>> {
     let name = nodes.iter().find(|node| node.id == id).map(|node| edge_part_name(&node.data_path_ip));
     let peers = nodes.iter().rev().filter(|node| node.is_up && node.id != id).take(PEERS_MAX);
-    let reports = try_join_all(peers.map(|node| nodes::examine(swarm, &node.id))).await?;
+    let reports = try_join_all(peers.map(|node| examine(swarm, &node.id))).await?;
     let own = reports.into_iter().flat_map(|report| report.parts).filter(|part| name.as_ref() == Some(&part.name));
     Ok(own.map(|part| part.problem).find(|problem| !problem.is_empty()))
 }

@@ -7,6 +7,7 @@ use skep_proto::pb;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Status};
 
+use super::login::Login;
 use crate::connect::Daemon;
 use crate::error::{message, timed_out};
 use crate::format::units::go_duration;
@@ -65,14 +66,20 @@ pub(super) async fn list(swarm: &Daemon) -> anyhow::Result<Vec<KnownNode>> {
     Ok(nodes)
 }
 
-/// Checks that a node is up, and returns the report on its networks. The stored state of a node can be
-/// older than its restart, but the report needs a session of the running daemon.
-pub(super) async fn examine(swarm: &Daemon, id: &[u8]) -> anyhow::Result<pb::NetworkReport> {
-    let entry = swarm.control().get_node(pb::RefRequest { r#ref: id_text(id) }).await?.into_inner();
-    ensure!(KnownNode::from(entry).is_up, "reach the node: it is not ready; see `skep node ls`");
-    let report = swarm.tunnels().get_network_report(pb::NetworkReportRequest { node: id.to_vec() }).await?.into_inner();
-    ensure!(report.is_complete, "use the node: it has not received its networks; see `skep network doctor --all`");
-    Ok(report)
+/// Checks that the node of a machine is up, and has its networks. This asks the machine itself: the stored state of
+/// a node can be older than its restart, and the leader cannot ask a node of every version.
+pub(super) async fn require_working(swarm: &Daemon, login: &Login) -> anyhow::Result<()> {
+    let mut local = login.daemon().await?.local();
+    let info = local.info(pb::InfoRequest {}).await?.into_inner();
+    let entry = swarm.control().get_node(pb::RefRequest { r#ref: id_text(&info.node_id) }).await?.into_inner();
+    ensure!(
+        !info.awaits_session && KnownNode::from(entry).is_up,
+        "reach the node: it is not ready; see `skep node ls`"
+    );
+    // The call fails if a firewall refuses the test packets, which only a node with networks sends.
+    let lacks_networks = local.examine_network(pb::Empty {}).await.is_ok_and(|it| !it.get_ref().is_complete);
+    ensure!(!lacks_networks, "use the node: it has not received its networks; see `skep network doctor --all`");
+    Ok(())
 }
 
 /// Makes a call that is safe to repeat, and repeats it while the managers elect a leader.

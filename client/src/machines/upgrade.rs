@@ -201,7 +201,7 @@ impl SwarmUpgrade<'_> {
             login.say("is locked; unlocking it with the key from the other managers")?;
             unlock(&login, self.unlock_key(&found).await?.as_deref()).await?;
         }
-        until(RETURN_TIME, || nodes::examine(&self.swarm.daemon, &found.node_id)).await?;
+        until(RETURN_TIME, || nodes::require_working(&self.swarm.daemon, &login)).await?;
         let info = login.info().await?;
         Ok((login, info))
     }
@@ -283,7 +283,7 @@ impl SwarmUpgrade<'_> {
                 "return to the swarm; see `skep info` there: {}",
                 info.error
             );
-            nodes::examine(&self.swarm.daemon, &info.node_id).await?;
+            nodes::require_working(&self.swarm.daemon, login).await?;
             anyhow::Ok(info)
         };
         let first = until(self.flags.timeout, healthy).await?;
