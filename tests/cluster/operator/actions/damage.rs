@@ -33,7 +33,8 @@ impl Operator {
         destroy(&repository.join("data"), deletes);
         let export = format!("export -o {}/export.tar", self.site.share().display());
         let read = if self.dice.coin() { &export } else { "restore --as drill" };
-        let result = self.attempt(Skep, &format!("volume snapshot {read} {source} {id}"));
+        // Without a named target, the read would take the pieces from the other nodes, if they have them.
+        let result = self.attempt(Skep, &format!("volume snapshot {read} --target {TARGET} {source} {id}"));
         assert!(result.code == 1 && result.err.contains("damaged"), "seed {}: {result:?}", self.seed);
         assert!(has_problem(self), "seed {}: the damage is no problem", self.seed);
 
