@@ -1,6 +1,6 @@
 # Shared functions of the scripts in this folder. They run in the root of the repository.
 
-target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}") cargo_flags=()
 
 fail() { echo "$0: $*" >&2; exit 1; }
 
@@ -29,15 +29,17 @@ need() {
 }
 
 # Installs Rust's standard library for another system. The library must come from the same build as the
-# compiler, so this may set `cargo` and RUSTC to those of conda-forge. Usage: use_library TRIPLE NAME
+# compiler, so this may set `cargo`, its flags and RUSTC to those of conda-forge. Usage: use_library TRIPLE NAME
 use_library() {
   local toolchain=$target/toolchain-$2
   [ ! -d "$(rustc --print target-libdir --target "$1")" ] || return 0
   if [ ! -d "$toolchain/lib/rustlib/$1" ]; then
     ! timeout 300 rustup target add "$1" >&2 || return 0
-    timeout 900 micromamba create -q -y -p "$toolchain" -c conda-forge rust=1.94 "rust-std-$1=1.94" >&2 ||
+    timeout 900 micromamba create -q -y -p "$toolchain" -c conda-forge rust "rust-std-$1" >&2 ||
       { rm -rf "$toolchain"; return 1; }
   fi
   export RUSTC=$toolchain/bin/rustc
   cargo=$toolchain/bin/cargo
+  # The newest Rust of conda-forge can be older than the one that the project requires.
+  cargo_flags=(--ignore-rust-version)
 }

@@ -15,6 +15,9 @@ static ALLOCATOR: Allocator = Allocator;
 pub(crate) const HELLO_WORD: &str = "hello";
 
 pub(crate) fn main() -> ExitCode {
+    // mimalloc has turned huge pages off with a flag that every container would inherit. Without the flag, it still
+    // asks for none. A filter of system calls may refuse this call, but then it has also refused mimalloc's.
+    let _ = rustix::thread::disable_transparent_huge_pages(false);
     skep_daemon::use_builtin_name_lookup();
     let mut arguments = env::args_os().skip(1);
     match arguments.next().as_deref().and_then(|word| word.to_str()) {

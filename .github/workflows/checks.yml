@@ -39,7 +39,7 @@ jobs:
           mkdir "$RUNNER_TEMP/tmp" && chmod 1777 "$RUNNER_TEMP/tmp"
           docker run --rm --init --privileged --cgroupns=host -e CI -e IS_NIGHTLY -w /skep -v "$PWD:/skep" \
             -v /dev:/dev -v "$RUNNER_TEMP/tmp:/tmp" -v "$RUNNER_TEMP/tools/bin/micromamba:/usr/local/bin/micromamba" \
-            rust:1.95-bookworm bash -ec '
+            rust:1.100-bookworm bash -ec '
               git config --global safe.directory /skep
               rustup component add clippy rustfmt
               if [ "$IS_NIGHTLY" = true ]; then tests/run --all; else .ci/run; fi'
@@ -51,17 +51,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup toolchain install --profile minimal 1.95 && RUSTUP_TOOLCHAIN=1.95 .ci/macos
-
-  oldest-rust:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    steps:
-      - uses: actions/checkout@v4
-      - run: |
-          version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
-          rustup toolchain install --profile minimal "$version"
-          cargo "+$version" check --locked
+      - run: rustup toolchain install --profile minimal 1.100 && RUSTUP_TOOLCHAIN=1.100 .ci/macos
 
   site:
     runs-on: ubuntu-24.04

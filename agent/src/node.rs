@@ -238,9 +238,7 @@ impl NodeMachine {
                 }
                 let mut effects: Vec<NodeEffect> =
                     welcome.certificate_policy.map(NodeEffect::ApplyPolicy).into_iter().collect();
-                effects.extend(
-                    Some(NodeEffect::StoreEpoch(self.session.epoch())).filter(|_| self.session.epoch() != before),
-                );
+                effects.extend((self.session.epoch() != before).then(|| NodeEffect::StoreEpoch(self.session.epoch())));
                 effects.extend(
                     self.session_step(now, AgentSessionInput::Welcome { heartbeat, managers: welcome.managers }),
                 );

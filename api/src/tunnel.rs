@@ -34,7 +34,6 @@ pub fn outgoing(first: pb::TunnelPart) -> (mpsc::Sender<pb::TunnelPart>, Receive
 pub type TunnelParts = BoxStream<'static, Result<pb::TunnelPart, Status>>;
 
 /// Answers a call that opens a tunnel to `socket`. The caller reports a tunnel that breaks.
-#[must_use]
 pub fn answer(mut socket: UnixStream, inbound: Streaming<pb::TunnelPart>) -> TunnelParts {
     let (out, parts) = mpsc::channel(WAITING_PARTS_MAX);
     tokio::spawn(async move { relay(&mut socket, out, inbound).await });

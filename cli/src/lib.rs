@@ -54,7 +54,6 @@ static COMMANDS: [HostCommand; 6] = [
 ];
 
 /// Parses the command line, runs the command, and prints any error. Returns the exit code.
-#[must_use]
 pub fn main() -> ExitCode {
     add_host_commands(&COMMANDS);
     skep_client::main()

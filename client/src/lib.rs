@@ -90,7 +90,6 @@ pub use crate::exit::Exit;
 
 /// Parses the command line, runs the command, and prints any error. Returns the exit code. The
 /// commands of a host, such as `daemon`, need `skep_cli::main`.
-#[must_use]
 pub fn main() -> ExitCode {
     let matches = parser().try_get_matches();
     let arguments = match matches.and_then(|mut found| args::Arguments::from_arg_matches_mut(&mut found)) {

@@ -1,9 +1,18 @@
-//! Lets a TLS client connect to a server whose certificate it cannot check.
+//! Chooses the cryptography of TLS, and lets a client connect to a server whose certificate it cannot check.
+
+use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, Error, SignatureScheme};
+
+/// Returns the crypto provider for rustls. It has no post-quantum key exchange.
+#[must_use]
+#[expect(deprecated, reason = "Skep and boringtun need `ring` anyway, and aws-lc would be a second library in C")]
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
 
 /// A verifier that accepts the certificate of every server.
 #[derive(Debug)]
@@ -15,7 +24,7 @@ pub enum AnyCertificate {
 }
 
 fn algorithms() -> WebPkiSupportedAlgorithms {
-    ring::default_provider().signature_verification_algorithms
+    provider().signature_verification_algorithms
 }
 
 impl ServerCertVerifier for AnyCertificate {

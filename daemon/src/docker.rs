@@ -129,7 +129,7 @@ impl DockerOptions {
         for root in certificates(&ca)? {
             roots.add(root).with_context(|| format!("use the certificate in {}", ca.display()))?;
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = skep_common::tls::provider();
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build();
         let clients = clients.with_context(|| format!("use the certificate authority in {}", ca.display()))?;
         let server_key =

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use axum::{Extension, Form};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use skep_proto::model::data_mark::is_wait_for_data;
 use skep_proto::model::{Moment, ServiceSpec};
@@ -136,12 +136,12 @@ impl PageAction {
         }
     }
 
-    pub(crate) fn button(self, view: &ClusterView<'_>, name: &str) -> Markup {
+    pub(crate) fn button(self, view: &ClusterView<'_>, name: &str) -> Html {
         self.button_to(view, name, 0)
     }
 
     /// Shows a button, unless the managers would refuse the user. `to` is the target of a rollback.
-    pub(crate) fn button_to(self, view: &ClusterView<'_>, name: &str, to: u64) -> Markup {
+    pub(crate) fn button_to(self, view: &ClusterView<'_>, name: &str, to: u64) -> Html {
         html! {
             @if view.role() >= self.role() && view.outage.get().is_none() {
                 a.button data-action href={ (self.url(name)) @if to > 0 { "?to=" (to) } } { (self.texts().0) }
@@ -180,7 +180,7 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
         PageAction::Rollback => failed_versions(&history, to)?,
         _ if action.is_for_data() => data_choices(view, name, action == PageAction::UseCopy).await?,
         _ if action.is_for_follower() => follower_fields(view, action, name).await,
-        _ => Markup::default(),
+        _ => Html::default(),
     };
     let versions = history.last().zip(history.iter().find(|record| record.spec_version == to));
     let unit = if action == PageAction::RollbackStack { "revision" } else { "version" };
@@ -222,7 +222,7 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
 }
 
 /// Warns before a service with one replica and data gets a second one.
-fn writer_warning(service: ServiceSummary) -> Markup {
+fn writer_warning(service: ServiceSummary) -> Html {
     let spec = ServiceSpec::try_from(service.spec).ok().filter(|_| service.desired == 1);
     html! {
         @if let Some(mount) = spec.as_ref().and_then(|spec| spec.task.writable_mounts().next()) {
@@ -235,7 +235,7 @@ fn writer_warning(service: ServiceSummary) -> Markup {
 }
 
 /// Names the failed versions that a rollback passes over. Refuses a failed version as the target.
-fn failed_versions(history: &[pb::SpecRecord], to: u64) -> Result<Markup, Status> {
+fn failed_versions(history: &[pb::SpecRecord], to: u64) -> Result<Html, Status> {
     let failed = history.iter().filter(|record| record.outcome() == SpecOutcome::Failed && record.spec_version >= to);
     let failed: Vec<u64> = failed.map(|record| record.spec_version).collect();
     if failed.contains(&to) {
@@ -245,7 +245,7 @@ fn failed_versions(history: &[pb::SpecRecord], to: u64) -> Result<Markup, Status
 }
 
 /// Asks for a variable, or names the job that a cancellation ends.
-async fn follower_fields(view: &ClusterView<'_>, action: PageAction, name: &str) -> Markup {
+async fn follower_fields(view: &ClusterView<'_>, action: PageAction, name: &str) -> Html {
     let followers = view.followers().await;
     let stored = followers.iter().filter(|it| it.name == name).flat_map(|it| it.variables().into_keys());
     let waits = followers.iter().flat_map(|it| &it.stacks).filter(|it| it.stack == name).flat_map(|it| &it.wait);
@@ -263,12 +263,12 @@ async fn follower_fields(view: &ClusterView<'_>, action: PageAction, name: &str)
                 input type="hidden" name="ends_job" value="true";
             }
         },
-        _ => Markup::default(),
+        _ => Html::default(),
     }
 }
 
 /// Lets the user choose a node, and a replica if several wait. An option has its flag for the command.
-async fn data_choices(view: &ClusterView<'_>, service: &str, needs_copy: bool) -> Result<Markup, Status> {
+async fn data_choices(view: &ClusterView<'_>, service: &str, needs_copy: bool) -> Result<Html, Status> {
     let (mut nodes, progress) = tokio::try_join!(view.nodes(), view.progress(service))?;
     let is_awaited = |source: &String| progress.slots.iter().any(|it| it.error.contains(&source_text(source)));
     let has_copy = |data: &pb::NodeData| data.marks.iter().flat_map(|it| it.sources.keys()).any(is_awaited);

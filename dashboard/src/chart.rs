@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use skep_proto::model::history::MINUTE_MS;
 use skep_proto::pb;
 
@@ -25,7 +25,7 @@ struct TimeChart<'a> {
 }
 
 /// Shows the sum of these services.
-pub(crate) fn usage(services: &[pb::ServiceUsageReply]) -> Markup {
+pub(crate) fn usage(services: &[pb::ServiceUsageReply]) -> Html {
     let step_ms = services.first().map_or(0, |usage| usage.step_ms);
     let sum = |value: fn(&pb::UsagePoint) -> u64| {
         let mut sums = BTreeMap::<u64, u64>::new();
@@ -46,7 +46,7 @@ pub(crate) fn usage(services: &[pb::ServiceUsageReply]) -> Markup {
 }
 
 /// Shows the requests of these services together, with their errors and their mean latency.
-pub(crate) fn traffic(services: &[&pb::TrafficSeries], marks: &[ReleaseMark]) -> Markup {
+pub(crate) fn traffic(services: &[&pb::TrafficSeries], marks: &[ReleaseMark]) -> Html {
     let step_ms = services.first().map_or(0, |series| series.step_ms).max(1_000);
     let mut sums = BTreeMap::<u64, [u64; 3]>::new();
     for point in services.iter().flat_map(|series| &series.points) {
@@ -80,7 +80,7 @@ pub(crate) fn traffic(services: &[&pb::TrafficSeries], marks: &[ReleaseMark]) ->
 }
 
 /// Draws pairs of a time and a value. The line has a gap where steps are missing.
-fn chart(settings: &TimeChart<'_>, points: &[(u64, u64)]) -> Markup {
+fn chart(settings: &TimeChart<'_>, points: &[(u64, u64)]) -> Html {
     let TimeChart { name, step_ms, top_min, unit, marks } = *settings;
     let (now, peak) = (now_ms(), points.iter().map(|point| point.1).max());
     let top = peak.unwrap_or_default().max(top_min);
@@ -128,7 +128,7 @@ mod tests {
             memory_bytes: steps << 20,
         });
         let service = pb::ServiceUsageReply { points: points.into(), step_ms: 30_000 };
-        let page = usage(&[service.clone(), service]).0;
+        let page = usage(&[service.clone(), service]).into_string();
         assert!(page.contains("peak 50.0%") && page.contains("peak 10 MiB"), "{page}");
         assert_eq!(page.matches("curve").count(), 4);
     }
@@ -141,7 +141,8 @@ mod tests {
                 step_ms: 10_000,
                 points: vec![pb::TrafficPoint { at, requests, server_errors, latency_sum_us }],
             });
-        let page = traffic(&series.each_ref(), &[(1, "Revision 1".to_owned()), (at, "Revision 2".to_owned())]).0;
+        let page =
+            traffic(&series.each_ref(), &[(1, "Revision 1".to_owned()), (at, "Revision 2".to_owned())]).into_string();
         for part in ["peak 60/min", "peak 6/min", "peak 4.0 ms", "Requests </span>0/min"] {
             assert!(page.contains(part), "{part} is not in {page}");
         }

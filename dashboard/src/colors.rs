@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::LazyLock;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use regex::Regex;
 use skep_common::terminal::escape_lines;
 
@@ -38,7 +38,7 @@ pub(crate) fn parts(line: &str) -> Vec<(Option<u8>, String)> {
         .collect()
 }
 
-pub(crate) fn line(line: &str) -> Markup {
+pub(crate) fn line(line: &str) -> Html {
     html! { @for (color, text) in parts(line) { @if let Some(color) = color { i class={ "color" (color) } { (text) } } @else { (text) } } }
 }
 
@@ -49,7 +49,7 @@ mod tests {
     #[test]
     fn colors_become_markup_and_text_stays_text() {
         let text = "a \x1b[1;31m<b>\x1b[38;5;32mc\x1b[0m d\r";
-        assert_eq!(line(text).0, r#"a <i class="color1">&lt;b&gt;</i><i class="color1">c</i> d"#);
+        assert_eq!(line(text).into_string(), r#"a <i class="color1">&lt;b&gt;</i><i class="color1">c</i> d"#);
         assert_eq!(plain(text), "a <b>c d\r");
     }
 }

@@ -1,6 +1,6 @@
 //! Shows the difference between two specs of a service.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use skep_api::diff::{DiffLine, lines};
 use skep_proto::pb;
 
@@ -9,7 +9,7 @@ use crate::html::shorten;
 /// Maximum number of lines of one difference. Further lines are only counted.
 const LINES_MAX: usize = 40;
 
-pub(crate) fn between(old: &pb::SpecRecord, new: &pb::SpecRecord) -> Markup {
+pub(crate) fn between(old: &pb::SpecRecord, new: &pb::SpecRecord) -> Html {
     let [old, new] = [old, new].map(|record| record.spec.clone().unwrap_or_default());
     let lines = lines(&old, &new);
     html! {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use skep_proto::model::{Node, Placement};
 use skep_proto::pb::service_spec::Mode;
 use skep_proto::pb::volumes_client::VolumesClient;
@@ -15,7 +15,7 @@ use crate::summary::word;
 use crate::view::ClusterView;
 
 /// Names the services that have tasks on a node, and the data for which they will wait.
-pub(crate) async fn effects(view: &ClusterView<'_>, node: &str) -> Result<Markup, Status> {
+pub(crate) async fn effects(view: &ClusterView<'_>, node: &str) -> Result<Html, Status> {
     let id = view.node(node).await?.id;
     let selection = pb::ListTasksRequest { nodes: vec![id.clone()], only_live: true, ..Default::default() };
     let (tasks, services, nodes, data) =
@@ -58,7 +58,7 @@ pub(crate) async fn begin_moves(client: &UserClient, node: &str) -> Result<bool,
 }
 
 /// Shows the moves from a node that are under way, and the failed ones whose volumes it still has.
-pub(crate) async fn moves(view: &ClusterView<'_>, node: &str) -> Markup {
+pub(crate) async fn moves(view: &ClusterView<'_>, node: &str) -> Html {
     let reply = VolumesClient::new(view.client.channel()).list_volume_moves(pb::ListVolumeMovesRequest {}).await;
     let all = reply.map(|it| it.into_inner().moves).unwrap_or_default();
     let all = Vec::from_iter(all.iter().filter_map(|entry| Some((entry, entry.state.as_ref()?))));

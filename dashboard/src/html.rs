@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use skep_common::duration::human_duration;
 pub(crate) use skep_common::terminal::quote;
@@ -45,7 +45,7 @@ impl Tone {
         self.min(Self::Busy)
     }
 
-    pub(crate) fn icon(self) -> Markup {
+    pub(crate) fn icon(self) -> Html {
         icon(match self {
             Self::Bad => "M5 2h6l3 3v6l-3 3H5l-3-3V5zM6 6l4 4m0-4-4 4",
             Self::Warning => "M8 2l6.5 11.5h-13zM8 6.5V9m0 2.3v.1",
@@ -60,14 +60,18 @@ impl Tone {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Badge(pub Tone, pub &'static str);
 
-impl Render for Badge {
-    fn render(&self) -> Markup {
-        html! { span.badge.(self.0.class()) { (self.0.icon()) (self.1) } }
+impl ToHtml for Badge {
+    fn append_html_to(&self, output: &mut maud::Output) {
+        output.push(html! { span.badge.(self.0.class()) { (self.0.icon()) (self.1) } });
     }
 }
 
-pub(crate) fn icon(path: &str) -> Markup {
+pub(crate) fn icon(path: &str) -> Html {
     html! { svg.icon viewBox="0 0 16 16" aria-hidden="true" { path d=(path) {} } }
+}
+
+pub(crate) fn is_empty(html: &Html) -> bool {
+    html.clone().into_string().is_empty()
 }
 
 pub(crate) fn encode(text: &str) -> String {
@@ -79,7 +83,7 @@ pub(crate) fn url(section: &str, name: &str) -> String {
     format!("/ui/{section}/{}", encode(name))
 }
 
-pub(crate) fn link(section: &str, name: &str) -> Markup {
+pub(crate) fn link(section: &str, name: &str) -> Html {
     html! { @if !name.is_empty() { a href=(url(section, name)) { (name) } } }
 }
 
@@ -96,7 +100,7 @@ pub(crate) fn sentence(message: &str) -> String {
 }
 
 /// Shows a message of the API, which has commands between backticks.
-pub(crate) fn prose(message: &str) -> Markup {
+pub(crate) fn prose(message: &str) -> Html {
     html! {
         @if !message.is_empty() {
             p { @for (place, part) in shorten(&sentence(message)).split('`').enumerate() {
@@ -115,7 +119,7 @@ pub(crate) fn duration(ms: u64) -> String {
 }
 
 /// Shows a time relative to now. The time 0 means "never", and shows nothing.
-pub(crate) fn time(at_ms: u64) -> Markup {
+pub(crate) fn time(at_ms: u64) -> Html {
     let exact = Timestamp::from_second((at_ms / 1_000).cast_signed()).unwrap_or_default();
     let distance = duration(now_ms().abs_diff(at_ms));
     html! {
@@ -126,7 +130,7 @@ pub(crate) fn time(at_ms: u64) -> Markup {
 }
 
 /// Shows a date and a clock time. The script turns it into the local time of the browser.
-pub(crate) fn clock(at_ms: u64, has_seconds: bool) -> Markup {
+pub(crate) fn clock(at_ms: u64, has_seconds: bool) -> Html {
     let exact = Timestamp::from_second((at_ms / 1_000).cast_signed()).unwrap_or_default();
     html! { time datetime=(exact) data-clock=(if has_seconds { "seconds" } else { "minutes" }) { (exact) } }
 }
@@ -137,11 +141,11 @@ pub(crate) fn size(bytes: u64) -> String {
     format!("{} {}", amount.trim_end_matches(".0"), ["B", "KiB", "MiB", "GiB", "TiB"][power as usize])
 }
 
-pub(crate) fn bar(tone: Tone, value: u64, max: u64) -> Markup {
+pub(crate) fn bar(tone: Tone, value: u64, max: u64) -> Html {
     html! { progress.(tone.class()) value=(value) max=(max.max(1)) aria-hidden="true" {} }
 }
 
-pub(crate) fn commas(items: impl IntoIterator<Item = impl Render>) -> Markup {
+pub(crate) fn commas(items: impl IntoIterator<Item = impl ToHtml>) -> Html {
     let mut items = items.into_iter();
     html! {
         @for (place, item) in items.by_ref().take(ITEMS_MAX).enumerate() { @if place > 0 { ", " } (item) }
@@ -149,33 +153,33 @@ pub(crate) fn commas(items: impl IntoIterator<Item = impl Render>) -> Markup {
     }
 }
 
-pub(crate) fn labels<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>) -> Markup {
+pub(crate) fn labels<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>) -> Html {
     html! { @for (name, value) in labels.into_iter().take(ROWS_MAX as usize) { pre { (shorten(&format!("{name}={value}"))) } } }
 }
 
 /// Shows named values, except the empty ones.
-pub(crate) fn facts(facts: &[(&str, Markup)]) -> Markup {
+pub(crate) fn facts(facts: &[(&str, Html)]) -> Html {
     html! {
-        dl.card.padded.facts { @for (name, value) in facts { @if !value.0.is_empty() { div { dt { (name) } dd { (value) } } } } }
+        dl.card.padded.facts { @for (name, value) in facts { @if !is_empty(value) { div { dt { (name) } dd { (value) } } } } }
     }
 }
 
-pub(crate) fn empty(text: &str) -> Markup {
+pub(crate) fn empty(text: &str) -> Html {
     html! { .card.empty { (prose(text)) } }
 }
 
 /// Stands for a part of a page whose data is missing.
-pub(crate) fn missing(status: &Status) -> Markup {
+pub(crate) fn missing(status: &Status) -> Html {
     if is_outage(status) { empty("This appears when the managers answer again") } else { empty(&explain(status)) }
 }
 
 /// Shows a table without its empty columns. On a phone, each cell shows the name of its column.
-pub(crate) fn table<const N: usize>(columns: [&str; N], rows: impl IntoIterator<Item = [Markup; N]>) -> Markup {
+pub(crate) fn table<const N: usize>(columns: [&str; N], rows: impl IntoIterator<Item = [Html; N]>) -> Html {
     let rows: Vec<_> = rows.into_iter().collect();
     if rows.is_empty() {
         return empty("There are none");
     }
-    let used: Vec<usize> = (0..N).filter(|column| rows.iter().any(|row| !row[*column].0.is_empty())).collect();
+    let used: Vec<usize> = (0..N).filter(|column| rows.iter().any(|row| !is_empty(&row[*column]))).collect();
     html! {
         .card.table { table {
             thead { tr { @for &column in &used { th scope="col" { (columns[column]) } } } }
@@ -196,8 +200,8 @@ impl PageQuery {
         &self,
         columns: [&str; N],
         items: impl Iterator<Item = T>,
-        row: impl Fn(T) -> [Markup; N],
-    ) -> Markup {
+        row: impl Fn(T) -> [Html; N],
+    ) -> Html {
         let items: Vec<T> = items.collect();
         let total = items.len();
         html! {
@@ -210,7 +214,7 @@ impl PageQuery {
         }
     }
 
-    pub(crate) fn pager(&self, has_more: bool) -> Markup {
+    pub(crate) fn pager(&self, has_more: bool) -> Html {
         let page = |skip| format!("?q={}&skip={skip}", encode(&self.q));
         html! {
             .row {
@@ -227,7 +231,7 @@ mod tests {
 
     #[test]
     fn names_stay_text_in_pages_links_and_commands() {
-        assert_eq!(prose("run `<b>`").0, "<p>Run <code>&lt;b&gt;</code>.</p>");
+        assert_eq!(prose("run `<b>`").into_string(), "<p>Run <code>&lt;b&gt;</code>.</p>");
         assert_eq!(url("stacks", "../a?\""), "/ui/stacks/..%2Fa%3F%22");
         assert_eq!(["shop_web", "a';$(id)"].map(quote), ["shop_web", r"'a'\'';$(id)'"]);
     }

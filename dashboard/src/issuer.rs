@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
-use maud::{Markup, html};
+use maud::{Html, html};
 use skep_api::link::ApiLink;
 use skep_proto::model::rights::PEER_HEADER;
 use skep_proto::pb;
@@ -19,7 +19,7 @@ use crate::server::Site;
 use crate::session::header;
 
 /// Returns a button for each rule that has a login in a browser. After a failure, the page has only its form.
-pub(crate) async fn buttons(daemon: &Channel) -> Markup {
+pub(crate) async fn buttons(daemon: &Channel) -> Html {
     let mut rights = RightsClient::new(daemon.clone());
     let reply = within(READ_TIME_MAX, rights.list_login_pages(pb::ListLoginPagesRequest {})).await;
     html! {

@@ -1,6 +1,6 @@
 //! The frame around all pages, and the login page.
 
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 use skep_common::terminal::escape_lines;
 use skep_proto::pb::ApiRole;
 use tonic::{Code, Status};
@@ -34,18 +34,18 @@ const SECTIONS: [(&str, &str, &str); 14] = [
 pub(crate) struct WebPage {
     pub title: String,
     /// Links to the pages above this one.
-    pub parents: Markup,
+    pub parents: Html,
     pub state: Option<Badge>,
-    pub actions: Markup,
+    pub actions: Html,
     /// The name and the path of each tab.
     pub tabs: Vec<(&'static str, String)>,
-    pub body: Markup,
+    pub body: Html,
     /// The browser does not refresh the page.
     pub is_static: bool,
 }
 
 impl WebPage {
-    pub(crate) fn new(title: &str, body: Markup) -> Self {
+    pub(crate) fn new(title: &str, body: Html) -> Self {
         Self { title: title.to_owned(), body, ..Self::default() }
     }
 
@@ -92,10 +92,10 @@ pub(crate) fn page(view: &ClusterView<'_>, path: &str, page: &Result<WebPage, St
         dialog aria-labelledby="question" {}
         p #notice role="status" {}
     };
-    escape_lines(&document(&page.title, &body).0)
+    escape_lines(&document(&page.title, &body).into_string())
 }
 
-fn outage(view: &ClusterView<'_>) -> Markup {
+fn outage(view: &ClusterView<'_>) -> Html {
     html! {
         @if let Some(status) = view.outage.get() {
             // Only an error of the connection has a source. It says nothing about the other managers.
@@ -115,7 +115,7 @@ fn outage(view: &ClusterView<'_>) -> Markup {
     }
 }
 
-fn sidebar(view: &ClusterView<'_>, path: &str) -> Markup {
+fn sidebar(view: &ClusterView<'_>, path: &str) -> Html {
     let path = path.replacen("/ui/tasks", "/ui/services", 1);
     let current = SECTIONS.iter().map(|section| section.1).rfind(|target| path.starts_with(target));
     html! {
@@ -137,18 +137,18 @@ fn sidebar(view: &ClusterView<'_>, path: &str) -> Markup {
     }
 }
 
-fn brand() -> Markup {
+fn brand() -> Html {
     html! { a.brand href="/" { img src="/ui/assets/logo.svg" alt="" width="26" height="26"; "Skep" } }
 }
 
-pub(crate) fn login(method: &LoginMethod, issuers: &Markup, reason: &str) -> Markup {
+pub(crate) fn login(method: &LoginMethod, issuers: &Html, reason: &str) -> Html {
     let (name, help) = match method {
         LoginMethod::Token => ("Token", "An admin creates one with `skep token create NAME --role viewer`"),
         LoginMethod::Code { .. } => {
             ("Login code", "Open the newest link that `skep dashboard` has printed, or enter its code")
         }
     };
-    let is_alone = issuers.0.is_empty();
+    let is_alone = crate::html::is_empty(issuers);
     let body = html! {
         main.login { form.card.form method="post" action="/ui/login" {
             h1 { (brand()) }
@@ -163,11 +163,11 @@ pub(crate) fn login(method: &LoginMethod, issuers: &Markup, reason: &str) -> Mar
 }
 
 /// Returns a page that gives the session's key to the script, which then opens the overview.
-pub(crate) fn logged_in(key: &str) -> Markup {
+pub(crate) fn logged_in(key: &str) -> Html {
     document("Logged in", &html! { main.login data-key=(key) { a href="/" { "Continue to the overview" } } })
 }
 
-fn document(title: &str, body: &Markup) -> Markup {
+fn document(title: &str, body: &Html) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {

@@ -10,7 +10,7 @@ use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use serde_json::json;
 use skep_common::terminal::escape_lines;
@@ -45,7 +45,7 @@ pub(crate) struct LogQuery {
 }
 
 /// Shows the logs of services or tasks. It must be the last part of a page.
-pub(crate) fn widget(query: &PageQuery, sources: &[&str]) -> Markup {
+pub(crate) fn widget(query: &PageQuery, sources: &[&str]) -> Html {
     html! {
         div data-widget="logs" {
             .row.toolbar {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use skep_proto::model::history::{LATENCY_BOUNDS_MS, MINUTE_MS};
 use skep_proto::pb::{self, SamplePoint};
 
@@ -80,7 +80,7 @@ fn memory(name: &str) -> ChartMeasure {
 
 impl ChartRange<'_> {
     /// Shows the requests and the use of services.
-    pub(crate) fn services(&self, all: &[&pb::SampleSeries]) -> Markup {
+    pub(crate) fn services(&self, all: &[&pb::SampleSeries]) -> Html {
         let total = sum(all);
         let per = if total.step_ms == MINUTE_MS { "minute".to_owned() } else { exact_duration(total.step_ms) };
         let count = |name: &str, value| ChartMeasure {
@@ -109,7 +109,7 @@ impl ChartRange<'_> {
     }
 
     /// Shows the use of a machine.
-    pub(crate) fn machine(&self, series: Option<&pb::SampleSeries>) -> Markup {
+    pub(crate) fn machine(&self, series: Option<&pb::SampleSeries>) -> Html {
         let disk = ChartMeasure {
             value: |point| Some((point.disk_used_bytes, point.disk_total_bytes)),
             ..memory("Disk of the node")
@@ -136,7 +136,7 @@ impl ChartRange<'_> {
         path
     }
 
-    fn chart(&self, measure: &ChartMeasure, all: &[&pb::SampleSeries]) -> Markup {
+    fn chart(&self, measure: &ChartMeasure, all: &[&pb::SampleSeries]) -> Html {
         let values = |series: &pb::SampleSeries, pick: fn((u64, u64)) -> Option<u64>| {
             Vec::from_iter(series.points.iter().filter_map(|point| Some((point.at, pick((measure.value)(point)?)?))))
         };

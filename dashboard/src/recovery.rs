@@ -1,6 +1,6 @@
 //! Shows what the recovery of a lost node will restore, and starts it.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use skep_proto::pb;
 use skep_proto::pb::backups_client::BackupsClient;
 use tonic::Status;
@@ -23,7 +23,7 @@ pub(crate) async fn call(client: &UserClient, node: &str, dry_run: bool) -> Resu
 }
 
 /// Names each volume with the age of its snapshot, and the services that will keep waiting.
-pub(crate) async fn effects(view: &ClusterView<'_>, node: &str) -> Result<Markup, Status> {
+pub(crate) async fn effects(view: &ClusterView<'_>, node: &str) -> Result<Html, Status> {
     let plan = call(&view.client, node, true).await?;
     Ok(html! {
         @for job in &plan.jobs {

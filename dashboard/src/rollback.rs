@@ -1,6 +1,6 @@
 //! Chooses the revision that a stack's page offers, and shows what a rollback to it changes.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use skep_proto::pb::{self, StackAction, StackState};
 use tonic::Status;
 
@@ -16,7 +16,7 @@ pub(crate) fn target(revisions: &[pb::StackRevision]) -> Option<u64> {
     revisions.iter().rfind(is_good).map(|it| it.number)
 }
 
-pub(crate) async fn effects(view: &ClusterView<'_>, name: &str, to: u64) -> Result<Markup, Status> {
+pub(crate) async fn effects(view: &ClusterView<'_>, name: &str, to: u64) -> Result<Html, Status> {
     let request = pb::RollbackStackRequest { name: name.to_owned(), revision: to };
     let plan = view.client.control().get_rollback_plan(request).await?.into_inner();
     let revisions = view.revisions().await?.remove(name).unwrap_or_default();

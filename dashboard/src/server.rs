@@ -8,13 +8,13 @@ use axum::extract::{DefaultBodyLimit, Query, Request, State};
 use axum::http::header::{HOST, SET_COOKIE, UPGRADE};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
-use axum::response::{Html, IntoResponse, Redirect, Response};
+use axum::response::{self, IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use axum::serve::ListenerExt;
 use axum::{Extension, Form, Router};
 use futures_util::future::{BoxFuture, OptionFuture};
 use hyper::body::Incoming;
-use maud::Markup;
+use maud::Html;
 use serde::Deserialize;
 use skep_api::link::ApiLink;
 use skep_proto::model::rights::PEER_HEADER;
@@ -170,10 +170,10 @@ impl Site {
         Ok((format!("{name}={}; Path=/; HttpOnly; SameSite=Lax{flags}", session.cookie), session.key.clone()))
     }
 
-    async fn login_page(&self, reason: &str) -> Markup {
+    async fn login_page(&self, reason: &str) -> Html {
         let buttons = match self.login {
             LoginMethod::Token => issuer::buttons(&self.daemon).await,
-            LoginMethod::Code { .. } => Markup::default(),
+            LoginMethod::Code { .. } => Html::default(),
         };
         layout::login(&self.login, &buttons, reason)
     }
@@ -305,7 +305,7 @@ async fn page(
     let page = pages::render(&view, uri.path()).await;
     let html = layout::page(&view, uri.path(), &page);
     let mut response = match page {
-        Err(status) if !is_outage(&status) => (http_status(&status), Html(html)).into_response(),
+        Err(status) if !is_outage(&status) => (http_status(&status), response::Html(html)).into_response(),
         _ => assets::unless_known(&headers, "text/html; charset=utf-8", html.into()),
     };
     // xterm.js creates style elements and style attributes.

@@ -18,7 +18,7 @@ use futures_util::{FutureExt, SinkExt, StreamExt, stream};
 use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_proto::pb;
@@ -68,7 +68,7 @@ struct ScreenSize {
 }
 
 /// Shows a terminal. It must be the last part of a page.
-pub(crate) fn widget(task: &str) -> Markup {
+pub(crate) fn widget(task: &str) -> Html {
     html! {
         div data-widget="terminal" {
             link rel="stylesheet" href="/ui/assets/xterm.css";

@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock};
 
 use parking_lot::RwLock;
 use ring::digest::{SHA256, digest};
-use rustls::crypto::ring::{Ticketer, default_provider, sign};
+use rustls::crypto::ring::{Ticketer, sign};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier};
@@ -109,7 +109,7 @@ impl SiteCertificates {
     }
 
     pub(crate) fn server_config(self: Arc<Self>) -> Result<Arc<ServerConfig>, rustls::Error> {
-        let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        let mut config = ServerConfig::builder_with_provider(skep_common::tls::provider())
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_cert_resolver(self);
@@ -145,7 +145,7 @@ impl PeerKeys {
     fn parse(source: &PeerTls) -> TlsResult<Self> {
         let mut roots = RootCertStore::empty();
         parse_chain(&source.roots)?.into_iter().try_for_each(|root| roots.add(root))?;
-        let provider = Arc::new(default_provider());
+        let provider = skep_common::tls::provider();
         let identity = Arc::new(SingleCertAndKey::from(parse(&source.identity)?));
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots.clone()), Arc::clone(&provider));
         let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -175,7 +175,7 @@ pub(crate) fn is_peer(connection: &ServerConnection) -> bool {
 pub(crate) fn task_config() -> Result<Arc<ClientConfig>, rustls::Error> {
     static CONFIG: LazyLock<Result<Arc<ClientConfig>, rustls::Error>> = LazyLock::new(|| {
         let builder =
-            ClientConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions()?;
+            ClientConfig::builder_with_provider(skep_common::tls::provider()).with_safe_default_protocol_versions()?;
         Ok(Arc::new(
             builder
                 .dangerous()

@@ -72,7 +72,7 @@ impl LineFilter {
         builder.case_insensitive(query.ignore_case).size_limit(PATTERN_BYTES_MAX);
         // This build knows the boundaries of words only in ASCII.
         let pattern = builder.build().or_else(|_| builder.unicode(false).build())?;
-        let pattern = Some(pattern).filter(|_| !query.pattern.is_empty());
+        let pattern = (!query.pattern.is_empty()).then_some(pattern);
         Ok(Self { pattern, before: query.before.min(CONTEXT_MAX) as usize, after: query.after.min(CONTEXT_MAX) })
     }
 

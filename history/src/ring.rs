@@ -89,7 +89,7 @@ pub(crate) fn read(dir: &Path, minutes: &RangeInclusive<u32>, mut found: impl Fn
         let count = SLOTS_PER_READ.min(SLOTS - minute % SLOTS).min(minutes.end() - minute + 1);
         let mut bytes = vec![0; count as usize * SLOT_BYTES];
         let length = file.read_at(&mut bytes, offset_of(minute)).unwrap_or(0);
-        let slots = bytes[..length].chunks_exact(SLOT_BYTES).zip(minute..);
+        let slots = bytes[..length].as_chunks::<SLOT_BYTES>().0.iter().zip(minute..);
         slots.filter_map(|(slot, minute)| SampleSlot::decode(slot, minute)).for_each(&mut found);
         minute += count;
     }

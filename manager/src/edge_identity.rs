@@ -75,7 +75,7 @@ mod tests {
         let read = |pem: &str| CertificateDer::pem_slice_iter(pem.as_bytes()).map(Result::unwrap).collect::<Vec<_>>();
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(read(&server.roots));
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = skep_common::tls::provider();
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build().unwrap();
         let chain = read(&client.own.as_ref().unwrap().chain);
         let now = UnixTime::since_unix_epoch(Duration::from_secs(1 << 31));

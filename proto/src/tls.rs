@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::VerifierBuilderError;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use skep_common::tls::provider;
 
 use crate::certificate::{CertifiedNode, InvalidNodeCertificate, validity};
 use crate::model::{ClusterId, NodeRole};
@@ -43,12 +43,6 @@ pub enum TlsError {
     /// The node's certificate and key do not match.
     #[error("use the node's certificate and key")]
     Identity(#[source] rustls::Error),
-}
-
-/// Returns the crypto provider for rustls.
-#[must_use]
-pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
 }
 
 /// Returns the TLS configuration that a node uses to connect to managers. The node presents its

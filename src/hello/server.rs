@@ -49,7 +49,6 @@ const LAST_REQUEST_TIME_MAX: Duration = Duration::from_secs(1);
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Serves on port 80 until SIGTERM or SIGINT.
-#[must_use]
 pub(crate) fn main() -> ExitCode {
     if env::args_os().any(|word| word == "--help" || word == "-h") {
         println!("Serve a page on port {PORT} that names this task, for the image skep/hello\n\nUsage: skep hello");

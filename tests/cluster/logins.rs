@@ -43,7 +43,7 @@ impl LoginSite {
         let mut site = Self { provider: None, swarm, origin: "https://10.99.0.1:8443".to_owned(), server, files };
         let redirect = format!("{}/ui/login", site.dashboard());
         let mut node = site.command(&[
-            "node",
+            &format!("{ROOT}/target/oidc/node"),
             "provider.mjs",
             &site.origin,
             "ca.pem",

@@ -1,5 +1,4 @@
 //! Tests real daemons that are connected by real networks, in normal use and after failures.
-#![expect(clippy::unwrap_used, reason = "a test that cannot take its next step has failed")]
 
 #[path = "../support/mod.rs"]
 mod support;

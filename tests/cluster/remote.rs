@@ -266,7 +266,8 @@ fn contexts_store_the_token(user: &User<'_>) {
 fn server_with_the_certificate_of_a_worker_gets_no_token(swarm: &Swarm, user: &User<'_>) {
     let worker = skep_agent::identity::disk::load(&Vault::at(&swarm.machines[2].data_dir())).unwrap().unwrap();
     let (chain, key) = tls::identity(&format!("{}{}", worker.certificate, worker.root), &worker.key).unwrap();
-    let builder = rustls::ServerConfig::builder_with_provider(tls::provider()).with_safe_default_protocol_versions();
+    let builder =
+        rustls::ServerConfig::builder_with_provider(skep_common::tls::provider()).with_safe_default_protocol_versions();
     let mut config = builder.unwrap().with_no_client_auth().with_single_cert(chain, key).unwrap();
     config.alpn_protocols = vec![skep_daemon::remote::proof::ALPN.to_vec()];
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

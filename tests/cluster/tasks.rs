@@ -21,6 +21,21 @@ fn wait_for_state(machine: &Machine, service: &str, state: &str) -> String {
 }
 
 #[test]
+fn containers_may_use_huge_pages() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = &network.machine();
+    machine.import_busybox("box");
+    let kernel_has_them = fs::exists("/sys/kernel/mm/transparent_hugepage").unwrap();
+    for flags in ["", "--init"] {
+        let status = run(machine, &format!("run --rm {flags} box cat /proc/self/status"), &[]);
+        assert_eq!(status.contains("THP_enabled:\t1"), kernel_has_them, "{flags}: {status}");
+    }
+}
+
+#[test]
 fn secrets_are_readable_in_a_task_on_another_node() {
     if !can_run() {
         return;

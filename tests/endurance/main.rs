@@ -8,7 +8,6 @@
 //!
 //! After each fault, the test waits until the stack has recovered, and reads the databases. So every
 //! failed request and every lost write belongs to one fault. Read `faults.rs` and `report.rs` next.
-#![expect(clippy::unwrap_used, reason = "a test that cannot take its next step has failed")]
 
 mod census;
 mod clients;

@@ -35,7 +35,6 @@ need_other_packages() {
   need chromedriver chromium-driver
   need prometheus prometheus
   need psql postgresql-client
-  need npm npm
 }
 
 # Installs the tools of a tier, and tells the tests which ones they may lack. `named` is `rest`

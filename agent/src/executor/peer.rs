@@ -8,9 +8,10 @@ use std::sync::Arc;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, ClientConnection, CommonState, ServerConfig, ServerConnection, StreamOwned};
 use rustls_pki_types::ServerName;
+use skep_common::tls::provider;
 use skep_proto::certificate::CertifiedNode;
 use skep_proto::model::NodeId;
-use skep_proto::tls::{identity, provider, root_store, verifier};
+use skep_proto::tls::{identity, root_store, verifier};
 
 use crate::identity::Identity;
 

@@ -332,7 +332,7 @@ impl Supervisor {
 
     async fn follow_files(&self, task: TaskId) -> Infallible {
         if !self.dir(task).notes().follows_files {
-            return std::future::pending().await;
+            std::future::pending::<()>().await;
         }
         let mut changes = self.manager.file_changes();
         loop {

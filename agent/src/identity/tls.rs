@@ -7,11 +7,12 @@ use rustls::ClientConfig;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use skep_common::tls::AnyCertificate;
+use skep_common::tls::provider;
 use skep_proto::certificate::{CertifiedNode, role_ou, validity};
 use skep_proto::model::{Moment, RootDigest};
 use skep_proto::pb;
 use skep_proto::proof::is_signed_by;
-use skep_proto::tls::{ALPN, TlsError, provider, root_store, verifier};
+use skep_proto::tls::{ALPN, TlsError, root_store, verifier};
 
 use super::certificate::{Identity, first_certificate};
 use super::error::IdentityError;

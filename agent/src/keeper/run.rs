@@ -40,7 +40,6 @@ const REPORT_TIME_MAX: Duration = Duration::from_secs(5);
 const ENDED_MAX: usize = 256;
 
 /// Runs the keeper process.
-#[must_use]
 pub fn main() -> ExitCode {
     keeper::main(report_to_all)
 }

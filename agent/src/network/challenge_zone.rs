@@ -63,7 +63,7 @@ fn answer<'a>(query: &Packet<'a>, kind: TYPE, zones: &'a [ChallengeZone]) -> Pac
     let mut reply = Packet::new_reply(query.id());
     reply.questions.push(question.clone());
     *reply.opt_mut() =
-        query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: MESSAGE_BYTES_MAX, version: 0 });
+        query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: MESSAGE_BYTES_MAX, version: 0, flags: 0 });
     if query.has_flags(PacketFlag::RECURSION_DESIRED) {
         reply.set_flags(PacketFlag::RECURSION_DESIRED);
     }

@@ -135,7 +135,7 @@ impl AgentView {
     /// Copies the current state of the agent into this view. Returns whether the view has changed.
     pub(super) fn update(&mut self, machine: &NodeMachine, renewal: &Renewal, trust_mismatch: bool) -> bool {
         let (session, tasks) = (machine.session(), machine.worker().len());
-        let manager = Some(session.manager()).filter(|_| session.is_open());
+        let manager = session.is_open().then(|| session.manager());
         let identity = renewal.identity();
         let same = self.manager.as_deref() == manager
             && self.tasks == tasks

@@ -51,7 +51,7 @@ impl Cutoff {
     fn is_after_change(self, file: &Metadata) -> bool {
         // The clock may have been set back meanwhile.
         let start = self.time.min(SystemTime::now() - self.taken.elapsed());
-        SystemTime::from(JsonTime::from_unix(file.ctime(), file.ctime_nsec()).0) + self.margin < start
+        JsonTime::from_unix(file.ctime(), file.ctime_nsec()).to_system() + self.margin < start
     }
 }
 

@@ -40,6 +40,10 @@ impl JsonTime {
         Self(time.unwrap_or(Timestamp::MAX))
     }
 
+    pub(crate) fn to_system(self) -> std::time::SystemTime {
+        self.0.try_into().expect("the clock of Linux counts further than any timestamp")
+    }
+
     /// Returns seconds and nanoseconds as the kernel counts them: the nanoseconds are never negative.
     pub(crate) fn to_unix(self) -> (i64, i64) {
         let nanoseconds = i64::from(self.0.subsec_nanosecond());

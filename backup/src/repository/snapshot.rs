@@ -74,7 +74,7 @@ impl SnapshotFile {
         let SnapshotTotals { files, bytes, added_bytes } = self.summary;
         SnapshotInfo {
             id,
-            time: self.time.0.into(),
+            time: self.time.to_system(),
             hostname: self.hostname,
             tags: self.tags,
             files,

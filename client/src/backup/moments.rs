@@ -37,7 +37,7 @@ fn row(snapshot: &pb::VolumeSnapshot) -> Row {
     let time = i64::try_from(snapshot.created_at.div_ceil(1_000)).ok().and_then(|it| Timestamp::from_second(it).ok());
     let is_state = snapshot.volume.is_empty();
     Row::new(json!({
-        "SavedAt": time.unwrap_or_default().to_zoned(zone()).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string(),
+        "SavedAt": time.unwrap_or_default().to_zoned_datetime(zone()).strftime("%Y-%m-%dT%H:%M:%S%:z").to_string(),
         "Content": if is_state { "state".to_owned() } else { format!("volume {}", snapshot.volume) },
         "ID": format!("{:.8}", snapshot.id),
         "Node": snapshot.node_name,

@@ -99,7 +99,11 @@ async fn forward_input(mut writer: impl AsyncWrite + Unpin, has_input: bool, typ
 /// Keeps the container's terminal at the same size as the user's terminal.
 async fn follow_size(client: &DockerClient, settings: &AttachSettings) -> Infallible {
     let changes = signal(SignalKind::window_change());
-    let (Some(path), Ok(mut changes)) = (settings.resize_path, changes) else { return pending().await };
+    let (Some(path), Ok(mut changes)) = (settings.resize_path, changes) else {
+        loop {
+            pending::<()>().await
+        }
+    };
     let resize = async || {
         let Some((height, width)) = size() else { return true };
         let request = ApiRequest::post(path, &settings.id);

@@ -81,13 +81,14 @@ fn span(text: &str, now: Moment) -> Option<Moment> {
 
 fn point(text: &str, now: Moment, zone: &TimeZone) -> Option<Moment> {
     let named = text.parse::<Timestamp>().ok();
-    let read = named.or_else(|| local(text, now, zone)?.to_zoned(zone.clone()).ok().map(|time| time.timestamp()))?;
+    let read =
+        named.or_else(|| local(text, now, zone)?.to_zoned_datetime(zone.clone()).ok().map(|time| time.timestamp()))?;
     u64::try_from(read.as_millisecond()).ok().map(Moment)
 }
 
 /// Parses a time without a time zone.
 fn local(text: &str, now: Moment, zone: &TimeZone) -> Option<DateTime> {
-    let now = Timestamp::from_millisecond(i64::try_from(now.0).ok()?).ok()?.to_zoned(zone.clone());
+    let now = Timestamp::from_millisecond(i64::try_from(now.0).ok()?).ok()?.to_zoned_datetime(zone.clone());
     let midnight = |date: Date| date.to_datetime(Time::midnight());
     match text {
         "now" => Some(now.datetime()),

@@ -72,7 +72,7 @@ fn object(event: &pb::TimelineEvent) -> String {
 /// Returns an event with local times, in the form that `--since` accepts.
 fn line(event: &pb::TimelineEvent, zone: &TimeZone) -> String {
     let local = |ms: u64| {
-        let time = Timestamp::from_millisecond(ms.cast_signed()).unwrap_or_default().to_zoned(zone.clone());
+        let time = Timestamp::from_millisecond(ms.cast_signed()).unwrap_or_default().to_zoned_datetime(zone.clone());
         time.strftime(if event.kind() == TimelineKind::Requests { "%Y-%m-%dT%H:%M" } else { "%Y-%m-%dT%H:%M:%S" })
             .to_string()
     };

@@ -76,7 +76,7 @@ async fn pull_all_tags(client: &DockerClient, name: &ImageReference, flags: &Pul
     let request = ApiRequest::post("/images/create", "").with("fromImage", &name.repository());
     let request = request.with_non_empty("platform", flags.platform.as_deref().unwrap_or_default());
     let messages = client.lines(request.with_credentials(credentials_for(name.registry())?.as_ref())).await?;
-    show_progress(messages, Some(Sink::Out).filter(|_| !flags.quiet)).await?;
+    show_progress(messages, (!flags.quiet).then_some(Sink::Out)).await?;
     print(&format!("{}/{}\n", name.registry(), name.path()))
 }
 

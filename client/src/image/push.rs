@@ -56,7 +56,7 @@ pub(crate) async fn push(client: &DockerClient, flags: &PushFlags) -> anyhow::Re
     let request = request.with_non_empty("tag", if flags.all_tags { "" } else { name.tag() });
     let credentials = credentials_for(name.registry())?;
     let messages = client.lines(request.with_credentials(credentials.as_ref())).await?;
-    show_progress(messages, Some(Sink::Out).filter(|_| !flags.quiet)).await?;
+    show_progress(messages, (!flags.quiet).then_some(Sink::Out)).await?;
     if flags.quiet {
         print(&format!("{}/{}:{}\n", name.registry(), name.path(), name.tag()))?;
     }

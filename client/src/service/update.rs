@@ -234,7 +234,7 @@ async fn change_with_login(
             registry.pin(daemon, &mut sent, PinnedImages::Others).await?;
         }
         let may_warn = pb::ServiceSpec::from(&before).task.is_none_or(|task| sent.may_have_new_volumes(&task));
-        let unread = Some(&sent).filter(|_| may_warn || !has_same_image(&before, &spec));
+        let unread = (may_warn || !has_same_image(&before, &spec)).then_some(&sent);
         let images = image_volumes(daemon, unread, !registry.no_resolve_image).await;
         if may_warn {
             warn_of_image_volumes(&sent, &images)?;

@@ -75,7 +75,7 @@ pub(crate) async fn run(client: &DockerClient, flags: &EventFlags) -> anyhow::Re
 
 /// Returns the text of an event in the format of Docker.
 fn line(event: &EventMessage, zone: &TimeZone) -> String {
-    let time = Timestamp::from_nanosecond(event.time_nano.into()).unwrap_or_default().to_zoned(zone.clone());
+    let time = Timestamp::from_nanosecond(event.time_nano.into()).unwrap_or_default().to_zoned_datetime(zone.clone());
     let offset = if time.offset().seconds() == 0 { "Z".to_owned() } else { time.strftime("%:z").to_string() };
     let attributes: Vec<String> =
         event.actor.attributes.iter().map(|(name, value)| format!("{name}={value}")).collect();

@@ -205,7 +205,7 @@ fn row(snapshot: &pb::VolumeSnapshot, before: Option<&pb::VolumeSnapshot>, is_cu
         "Copy": if is_current { "current" } else { "earlier" },
         "Node": snapshot.node_name,
         "Target": snapshot.target,
-        "CreatedAt": time.unwrap_or_default().to_zoned(zone()).strftime("%Y-%m-%d %H:%M:%S %Z").to_string(),
+        "CreatedAt": time.unwrap_or_default().to_zoned_datetime(zone()).strftime("%Y-%m-%d %H:%M:%S %Z").to_string(),
         "CreatedSince": age(snapshot.created_at),
         "Files": snapshot.files,
         "Size": decimal_size(snapshot.size_bytes),

@@ -46,7 +46,7 @@ impl StepLog {
             None => line.replace("a token with `--allow", &format!("`{} --allow", self.command)),
         };
         let mut log = self.log.lock();
-        log.text.extend(line.bytes().chain([b'\n']));
+        log.text.extend(line.bytes().chain(*b"\n"));
         if log.text.len() > 2 * BYTES_MAX {
             log.text.drain(..BYTES_MAX);
             log.offset += BYTES_MAX as u64;

@@ -35,14 +35,14 @@ pub(crate) async fn serve(config: MembershipConfig, executor: Arc<RuntimeExecuto
     loop {
         let channel = sessions.borrow_and_update().1.clone();
         let serving = async {
-            let leader = channel?;
+            let Some(leader) = channel else { return std::future::pending::<()>().await };
             let (config, holder) = (config.clone(), Arc::clone(&holder));
             let service = NodeService { config, executor: Arc::clone(&executor), holder, leader: leader.clone() };
             let missed = || executor.note_file_changes(pb::FileChanges::default());
-            Some(node_link::serve(leader, Routes::new(NodeAgentServer::new(service)), missed).await)
+            node_link::serve(leader, Routes::new(NodeAgentServer::new(service)), missed).await;
         };
         tokio::select! {
-            Some(never) = serving => match never {},
+            () = serving => {}
             _ = sessions.changed() => {}
         }
     }

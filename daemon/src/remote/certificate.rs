@@ -13,11 +13,11 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use skep_common::tls::provider;
 use skep_docker::NodeInfo;
 use skep_manager::ca::api_certificate;
 use skep_manager::ca::certificate::Root;
 use skep_proto::model::{Cluster, Moment};
-use skep_proto::tls::provider;
 
 use super::options::{ApiOptions, certificate_name};
 use super::proof;

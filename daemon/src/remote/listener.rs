@@ -77,7 +77,7 @@ impl ApiListener {
         let (gate, local) = (routes.grpc.gate.clone(), &routes.grpc.local);
         let admission = Arc::new(Admission::new(gate.clone(), local.audit.clone()));
         let (hostname, current) = (local.membership.config().hostname.clone(), self.certificate.into());
-        let mut config = ServerConfig::builder_with_provider(skep_proto::tls::provider())
+        let mut config = ServerConfig::builder_with_provider(skep_common::tls::provider())
             .with_safe_default_protocol_versions()
             .expect("the provider supports the default versions")
             .with_no_client_auth()

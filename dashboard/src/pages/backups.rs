@@ -1,6 +1,6 @@
 //! The backup targets, and the last snapshot of each volume in each of them.
 
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use skep_proto::pb;
 use tonic::Status;
 
@@ -40,7 +40,7 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
 }
 
 /// Shows the age of the last snapshot of a volume. Shows nothing in a swarm without snapshots.
-pub(super) fn last_snapshot(volume: &pb::ClusterVolume, backups: &[pb::VolumeBackup]) -> Markup {
+pub(super) fn last_snapshot(volume: &pb::ClusterVolume, backups: &[pb::VolumeBackup]) -> Html {
     let own = backups.iter().find(|it| it.protected_since > 0 && it.volume == volume.name && it.node == volume.node);
     match own {
         Some(backup) => html! { a href="/ui/backups" { (time_or_never(backup.saved_at().unwrap_or(0))) } },
@@ -48,11 +48,11 @@ pub(super) fn last_snapshot(volume: &pb::ClusterVolume, backups: &[pb::VolumeBac
     }
 }
 
-fn time_or_never(at_ms: u64) -> Markup {
-    if at_ms == 0 { "never".render() } else { time(at_ms) }
+fn time_or_never(at_ms: u64) -> Html {
+    if at_ms == 0 { "never".to_html() } else { time(at_ms) }
 }
 
-fn target_row(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> [Markup; 4] {
+fn target_row(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> [Html; 4] {
     let copy = target.state.clone().unwrap_or_default();
     let mut statuses = volumes.iter().filter_map(|volume| volume.status(&target.name));
     let has_failures = statuses.any(|it| it.wanted_since > 0 && !(it.error.is_empty() && it.check_error.is_empty()));
@@ -62,7 +62,7 @@ fn target_row(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> [Marku
         "" => Badge(Tone::Good, "Active"),
         _ => Badge(Tone::Bad, "Failed"),
     };
-    [target.name.render(), target.location.render(), state.render(), time_or_never(copy.saved_at)]
+    [target.name.to_html(), target.location.to_html(), state.to_html(), time_or_never(copy.saved_at)]
 }
 
 fn state(status: &pb::RepositoryStatus) -> Badge {
@@ -76,13 +76,13 @@ fn state(status: &pb::RepositoryStatus) -> Badge {
     }
 }
 
-fn row(volume: &pb::VolumeBackup, status: &pb::RepositoryStatus) -> [Markup; 8] {
+fn row(volume: &pb::VolumeBackup, status: &pb::RepositoryStatus) -> [Html; 8] {
     let saved = Some(status).filter(|it| it.saved_at > 0);
     [
-        volume.volume.render(),
-        volume.node_name.render(),
-        status.target.render(),
-        state(status).render(),
+        volume.volume.to_html(),
+        volume.node_name.to_html(),
+        status.target.to_html(),
+        state(status).to_html(),
         time_or_never(status.saved_at),
         commas(saved.map(|it| size(it.size_bytes))),
         commas(saved.map(|it| format!("{} ms", it.pause_ms))),

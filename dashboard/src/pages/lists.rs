@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use skep_proto::pb::object_spec::Content;
 use skep_proto::pb::{self, AuditKind, ChangeAction, ChangeKind, ObjectKind};
 use tonic::Status;
@@ -25,12 +25,12 @@ pub(super) async fn volumes(view: &ClusterView<'_>) -> Result<WebPage, Status> {
 }
 
 /// Shows the volumes of these services, if they have any.
-pub(super) async fn volumes_of(view: &ClusterView<'_>, services: &[ServiceSummary]) -> Markup {
+pub(super) async fn volumes_of(view: &ClusterView<'_>, services: &[ServiceSummary]) -> Html {
     let has_volume =
         |service: &&ServiceSummary| service.container.mounts.iter().any(|mount| mount.kind() == pb::MountKind::Volume);
     let names: BTreeSet<&String> = services.iter().filter(has_volume).map(|service| &service.spec.name).collect();
     if names.is_empty() {
-        return Markup::default();
+        return Html::default();
     }
     let volumes = view.volumes().await;
     let backups = view.volume_backups().await.unwrap_or_default();
@@ -44,18 +44,18 @@ pub(super) async fn volumes_of(view: &ClusterView<'_>, services: &[ServiceSummar
     }
 }
 
-fn volume_row(volume: &pb::ClusterVolume, backups: &[pb::VolumeBackup]) -> [Markup; 5] {
+fn volume_row(volume: &pb::ClusterVolume, backups: &[pb::VolumeBackup]) -> [Html; 5] {
     let node = html! { a href=(url("nodes", &id_text(&volume.node))) { (volume.node_name) } };
     [
-        volume.name.render(),
+        volume.name.to_html(),
         node,
-        volume.state.render(),
+        volume.state.to_html(),
         commas(volume.users.iter().map(|user| link("services", user))),
         last_snapshot(volume, backups),
     ]
 }
 
-fn users(services: &[ServiceSummary], uses: impl Fn(&ServiceSummary) -> bool) -> Markup {
+fn users(services: &[ServiceSummary], uses: impl Fn(&ServiceSummary) -> bool) -> Html {
     commas(services.iter().filter(|service| uses(service)).map(|service| link("services", &service.spec.name)))
 }
 
@@ -77,7 +77,7 @@ pub(super) async fn objects(view: &ClusterView<'_>, title: &str, kind: ObjectKin
                 || service.networks().any(|network| network == id)
         });
         [
-            spec.name.render(),
+            spec.name.to_html(),
             commas(network.subnets.iter().map(|subnet| &subnet.cidr)),
             commas(flags.chain(options)),
             users,
@@ -120,11 +120,11 @@ pub(super) async fn images(view: &ClusterView<'_>) -> Result<WebPage, Status> {
             html! { @if let Some((_, digits)) = digest.split_once(':') { code { (format!("{digits:.12}")) } } }
         });
         [
-            shorten(&row.name).render(),
+            shorten(&row.name).to_html(),
             digest,
             id,
             commas(row.bytes.map(size)),
-            row.place.render(),
+            row.place.to_html(),
             users(&services, |service| row.is_used_by(service)),
         ]
     });
@@ -160,17 +160,17 @@ pub(super) async fn events(view: &ClusterView<'_>) -> Result<WebPage, Status> {
         .filter(|event| view.query.matches(&[&event.name, &event.detail, &word(event.kind()), &word(event.action())]));
     let body = view.query.listing(["Name", "Kind", "Action", "Details", "Time"], found, |event| {
         let name = match event.kind() {
-            _ if event.action() == ChangeAction::Remove => event.name.render(),
+            _ if event.action() == ChangeAction::Remove => event.name.to_html(),
             ChangeKind::Service => link("services", &event.name),
             ChangeKind::Stack => link("stacks", &event.name),
             ChangeKind::Node => html! { a href=(url("nodes", &event.id)) { (event.name) } },
-            _ => event.name.render(),
+            _ => event.name.to_html(),
         };
         [
             name,
-            word(event.kind()).render(),
-            word(event.action()).render(),
-            shorten(&event.detail).render(),
+            word(event.kind()).to_html(),
+            word(event.action()).to_html(),
+            shorten(&event.detail).to_html(),
             clock(event.at, true),
         ]
     });
@@ -197,7 +197,7 @@ pub(super) async fn audit(view: &ClusterView<'_>) -> Result<WebPage, Status> {
             html! { (record.actor) " " small { @if record.peer.is_empty() { (record.node) } @else { (record.peer) } } };
         let detail =
             html! { p { (shorten(&record.detail)) @if record.repeats > 0 { " (and " (record.repeats) " more)" } } };
-        [action, record.object.render(), who, detail, clock(record.at, true)]
+        [action, record.object.to_html(), who, detail, clock(record.at, true)]
     });
     Ok(WebPage::new("Audit log", html! { (listing) p.muted { code { "skep audit" } " also finds older records." } }))
 }

@@ -1,6 +1,6 @@
 //! The list of nodes, and the page of one node.
 
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use skep_proto::pb::{self, Availability};
 use tonic::Status;
 
@@ -25,10 +25,10 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
                 html! { @if let Some(percent) = node.disk_percent() { (bar(tone, percent, 100)) (percent) "%" } };
             [
                 name,
-                node.state().render(),
+                node.state().to_html(),
                 html! { span.role { (node.role()) } },
-                node.status.address.render(),
-                node.entry.tasks.render(),
+                node.status.address.to_html(),
+                node.entry.tasks.to_html(),
                 cpu(node),
                 memory(node),
                 disk,
@@ -37,12 +37,12 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     Ok(WebPage::new("Nodes", body))
 }
 
-fn cpu(node: &NodeSummary) -> Markup {
+fn cpu(node: &NodeSummary) -> Html {
     let cores = node.description.resources.unwrap_or_default().nano_cpus as f64 / 1e9;
     html! { @if let Some(load) = node.entry.load { (load.cpu_percent) "% of " } (cores) " CPUs" }
 }
 
-fn memory(node: &NodeSummary) -> Markup {
+fn memory(node: &NodeSummary) -> Html {
     let total = node.description.resources.unwrap_or_default().memory_bytes;
     html! { @if let Some(load) = node.entry.load { (size(load.memory_bytes)) " of " } (size(total)) }
 }
@@ -60,14 +60,14 @@ pub(super) async fn show(view: &ClusterView<'_>, id: &str) -> Result<WebPage, St
         (crate::drain::moves(view, node.name()).await)
         (facts(&[
             ("Role", html! { span.role { (node.role()) } }),
-            ("Availability", word(node.spec.availability()).render()),
-            ("Address", node.status.address.render()),
+            ("Availability", word(node.spec.availability()).to_html()),
+            ("Address", node.status.address.to_html()),
             ("CPU", cpu(&node)),
             ("Memory", memory(&node)),
             ("Disk", commas(disk)),
             ("Data", commas(&data)),
             ("Architecture", commas(node.description.platform.iter().map(|platform| &platform.architecture))),
-            ("Version", node.description.engine_version.render()),
+            ("Version", node.description.engine_version.to_html()),
             ("Id", html! { code { (node.id) } }),
             ("Labels", labels(&node.spec.labels)),
         ]))

@@ -1,7 +1,7 @@
 //! The first page: the problems, the sites, and a map of the nodes with their tasks.
 
 use futures_util::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use skep_proto::pb;
 use tonic::Status;
 
@@ -44,7 +44,7 @@ pub(super) async fn show(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     Ok(WebPage::new("Overview", body))
 }
 
-fn totals(services: &[ServiceSummary], nodes: &[NodeSummary]) -> Markup {
+fn totals(services: &[ServiceSummary], nodes: &[NodeSummary]) -> Html {
     let lasting = || services.iter().filter(|service| service.job.is_none() && !service.is_done);
     let replicas = |count: fn(&ServiceSummary) -> u32| lasting().map(|service| count(service) as usize).sum();
     let managers = || nodes.iter().filter(|node| node.is_manager);
@@ -63,7 +63,7 @@ fn totals(services: &[ServiceSummary], nodes: &[NodeSummary]) -> Markup {
     }
 }
 
-async fn card(view: &ClusterView<'_>, node: &NodeSummary, services: &[ServiceSummary], limit: u32) -> Markup {
+async fn card(view: &ClusterView<'_>, node: &NodeSummary, services: &[ServiceSummary], limit: u32) -> Html {
     let request = pb::ListTasksRequest { nodes: vec![node.id.clone()], only_live: true, limit, ..Default::default() };
     let (mut tasks, page) = (view.tasks(request).await.unwrap_or_default(), url("nodes", &node.id));
     tasks.sort_by_cached_key(|task| (task.entry.service_name.clone(), task.task.slot));

@@ -1,6 +1,6 @@
 //! The routes, with their certificates and the traffic of their services.
 
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use skep_proto::pb::{self, CertificateSource, CertificateState, RouteState};
 use tonic::Status;
 
@@ -38,11 +38,11 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
 }
 
 /// Shows the routes of these services, if they have any, and their requests.
-pub(super) async fn section(view: &ClusterView<'_>, services: &[ServiceSummary], releases: &[ReleaseMark]) -> Markup {
+pub(super) async fn section(view: &ClusterView<'_>, services: &[ServiceSummary], releases: &[ReleaseMark]) -> Html {
     let refs: Vec<String> =
         services.iter().filter(|it| !it.spec.routes.is_empty()).map(|it| it.spec.name.clone()).collect();
     if refs.is_empty() {
-        return Markup::default();
+        return Html::default();
     }
     // The traffic is left out, because a silent node would delay the whole page.
     let list =
@@ -60,9 +60,9 @@ pub(super) async fn section(view: &ClusterView<'_>, services: &[ServiceSummary],
 }
 
 /// Shows a link to each site.
-pub(super) async fn sites(view: &ClusterView<'_>, services: &[ServiceSummary]) -> Markup {
+pub(super) async fn sites(view: &ClusterView<'_>, services: &[ServiceSummary]) -> Html {
     if services.iter().all(|service| service.spec.routes.is_empty()) {
-        return Markup::default();
+        return Html::default();
     }
     let list = view.routes(pb::ListRoutesRequest::default()).await.unwrap_or_default();
     let sites = list.routes.iter().filter(|entry| entry.state() != RouteState::Shadowed && !entry.url.contains('*'));
@@ -91,7 +91,7 @@ fn state(entry: &pb::RouteEntry) -> Badge {
     }
 }
 
-fn row(entry: &pb::RouteEntry) -> [Markup; 8] {
+fn row(entry: &pb::RouteEntry) -> [Html; 8] {
     let traffic = entry.traffic.as_ref();
     let mean_us = traffic.and_then(|it| it.latency_sum_us.checked_div(it.requests));
     [
@@ -107,9 +107,9 @@ fn row(entry: &pb::RouteEntry) -> [Markup; 8] {
 }
 
 /// Shows the certificate of the host, unless that of a redirected host needs attention.
-fn certificate(entry: &pb::RouteEntry) -> Markup {
+fn certificate(entry: &pb::RouteEntry) -> Html {
     let worst = entry.certificates.iter().min_by_key(|it| it.state() == CertificateState::Valid);
-    let Some(status) = worst else { return Badge(Tone::Idle, "No TLS").render() };
+    let Some(status) = worst else { return Badge(Tone::Idle, "No TLS").to_html() };
     let state = match status.state() {
         CertificateState::Valid => Badge(Tone::Good, "Valid"),
         CertificateState::Pending => Badge(Tone::Busy, "Ordered"),

@@ -2,7 +2,7 @@
 
 use std::slice;
 
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use skep_proto::pb::service_spec::Mode;
 use skep_proto::pb::{self, SpecOutcome};
 use tonic::Status;
@@ -24,20 +24,20 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     Ok(WebPage::new("Services", view.query.listing(COLUMNS, found, row)))
 }
 
-pub(super) fn row(service: &ServiceSummary) -> [Markup; 6] {
+pub(super) fn row(service: &ServiceSummary) -> [Html; 6] {
     let (state, ready, desired) = (service.state(), service.ready, service.desired);
     let tasks = html! { (bar(state.0, ready.into(), desired.into())) (ready) "/" (desired) };
     [
         link("services", &service.spec.name),
-        state.render(),
+        state.to_html(),
         tasks,
-        service.mode().render(),
-        service.image().render(),
+        service.mode().to_html(),
+        service.image().to_html(),
         ports(service),
     ]
 }
 
-fn ports(service: &ServiceSummary) -> Markup {
+fn ports(service: &ServiceSummary) -> Html {
     commas(service.ports.iter().map(|port| {
         html! {
             @if !port.bind_address.is_empty() { (port.bind_address) ":" }
@@ -90,7 +90,7 @@ fn rollback_target(history: &[pb::SpecRecord]) -> Option<u64> {
     None
 }
 
-async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Markup {
+async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Html {
     let selection = pb::ListTasksRequest { services: vec![service.spec.name.clone()], ..Default::default() };
     let (found, update, usage, tasks, routes, volumes) = tokio::join!(
         problems::of_services(view, slice::from_ref(service), problems::SHOWN_MAX),
@@ -114,8 +114,8 @@ async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Markup {
         (facts(&[
             ("Tasks", html! { (service.ready) " of " (service.desired) @if service.job.is_some() { " complete" } @else { " running" } }),
             ("Mode", html! { (service.mode()) @if service.spec.autoscale.is_some() { ", autoscaled" } }),
-            ("Image", service.image().render()),
-            ("Version", service.version.render()),
+            ("Image", service.image().to_html()),
+            ("Version", service.version.to_html()),
             ("Ports", ports(service)),
             ("Mounts", commas(mounts)),
             ("Schedule", commas(schedule.map(|schedule| format!("{} {}", schedule.cron, schedule.timezone)))),
@@ -143,7 +143,7 @@ async fn releases(view: &ClusterView<'_>, service: &ServiceSummary) -> Vec<chart
 }
 
 /// Shows the progress of an unfinished update, or the cause of an automatic rollback.
-pub(super) async fn update(view: &ClusterView<'_>, service: &ServiceSummary) -> Markup {
+pub(super) async fn update(view: &ClusterView<'_>, service: &ServiceSummary) -> Html {
     let (name, update) = (&service.spec.name, &service.update);
     let cause = update.rollback.as_ref().and_then(|rollback| Some((rollback.from, rollback.cause.as_ref()?)));
     let progress = if service.is_updating() || service.is_paused() || cause.is_some() {
@@ -166,15 +166,15 @@ pub(super) async fn update(view: &ClusterView<'_>, service: &ServiceSummary) -> 
     }
 }
 
-fn runs(job: &pb::JobStatus) -> Markup {
+fn runs(job: &pb::JobStatus) -> Html {
     let rows = job.runs.iter().rev().map(|run| {
         let took = commas(run.ended_at.checked_sub(run.started_at).map(duration));
-        [run.iteration.render(), run_state(run).render(), time(run.started_at), took, prose(&run.message)]
+        [run.iteration.to_html(), run_state(run).to_html(), time(run.started_at), took, prose(&run.message)]
     });
     table(["Run", "State", "Started", "Duration", "Reason"], rows)
 }
 
-async fn history(view: &ClusterView<'_>, service: &ServiceSummary) -> Result<Markup, Status> {
+async fn history(view: &ClusterView<'_>, service: &ServiceSummary) -> Result<Html, Status> {
     let records = view.history(&service.spec.name).await?;
     Ok(html! {
         @for (place, record) in records.iter().enumerate().rev() {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use skep_common::duration::go_duration;
 use skep_proto::pb;
 
@@ -11,7 +11,7 @@ use crate::summary::ServiceSummary;
 use crate::view::ClusterView;
 
 /// Shows the settings. The managers have already hidden the values that the user may not see.
-pub(super) fn section(view: &ClusterView<'_>, service: &ServiceSummary) -> Markup {
+pub(super) fn section(view: &ClusterView<'_>, service: &ServiceSummary) -> Html {
     let container = &service.container;
     let task = service.spec.task.as_ref();
     let limits = resources(task.and_then(|task| task.limits));
@@ -40,7 +40,7 @@ pub(super) fn section(view: &ClusterView<'_>, service: &ServiceSummary) -> Marku
     }
 }
 
-fn command_line(words: &[String]) -> Markup {
+fn command_line(words: &[String]) -> Html {
     let quoted: Vec<String> = words.iter().map(|word| quote(word)).collect();
     html! { @if !words.is_empty() { pre { (shorten(&quoted.join(" "))) } } }
 }
@@ -55,7 +55,7 @@ fn resources(resources: Option<pb::Resources>) -> Vec<String> {
     all.into_iter().filter(|(amount, _)| *amount > 0).map(|(_, text)| text).collect()
 }
 
-fn health_check(check: &pb::HealthCheck) -> Markup {
+fn health_check(check: &pb::HealthCheck) -> Html {
     let test = match check.test.split_first() {
         None => html! { "as in the image " },
         Some((kind, _)) if kind == "NONE" => return html! { "none" },

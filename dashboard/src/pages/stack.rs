@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all, try_join_all};
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use skep_proto::model::confine::stack_word;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb;
@@ -45,7 +45,7 @@ struct StackSummary {
 
 impl StackSummary {
     /// Returns the badge of a confined stack.
-    fn confinement(&self) -> Markup {
+    fn confinement(&self) -> Html {
         let task = |service: &ServiceSummary| pb::TaskSpec {
             container: Some(service.container.clone()),
             ..service.spec.task.clone().unwrap_or_default()
@@ -55,7 +55,7 @@ impl StackSummary {
     }
 
     /// Returns the badge of a stack whose follower is paused.
-    fn pause(&self) -> Markup {
+    fn pause(&self) -> Html {
         let is_paused = self.follower.iter().flat_map(|it| &it.stacks).any(|entry| entry.pause.is_some());
         html! { @if is_paused { " " (Badge(Tone::Idle, "Paused")) } }
     }
@@ -116,8 +116,8 @@ async fn read(view: &ClusterView<'_>) -> Result<BTreeMap<String, StackSummary>, 
 }
 
 /// Shows the branch that a stack follows, and what has become of its newest commit.
-async fn branch(view: &ClusterView<'_>, follower: &pb::Follower) -> Markup {
-    let Some(entry) = follower.stacks.first() else { return Markup::default() };
+async fn branch(view: &ClusterView<'_>, follower: &pb::Follower) -> Html {
+    let Some(entry) = follower.stacks.first() else { return Html::default() };
     let log = view.follower_log(&entry.stack).await.unwrap_or_else(|| entry.log.clone());
     let log = &log[log.ceil_char_boundary(log.len().saturating_sub(LOG_BYTES_MAX))..];
     let is_open = entry.has_failed() || entry.state() == pb::FollowState::Deploying;
@@ -136,11 +136,11 @@ async fn branch(view: &ClusterView<'_>, follower: &pb::Follower) -> Markup {
     };
     facts(&[
         ("Follows", html! { (follower.spec().url) "#" (entry.branch) }),
-        ("Last look", if follower.is_paused { "paused".render() } else { time(follower.looked_at) }),
+        ("Last look", if follower.is_paused { "paused".to_html() } else { time(follower.looked_at) }),
         ("Newest commit", commit),
         ("Follower", steering),
         ("Variables", variables),
-        ("Built on", follower.manager.render()),
+        ("Built on", follower.manager.to_html()),
         (
             "Log",
             html! { @if !log.is_empty() { details open[is_open] { summary { "Output" } .output { pre { (log) } } } } },
@@ -164,7 +164,7 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
                 link("stacks", name),
                 html! { (stack.state()) (stack.confinement()) (stack.pause()) },
                 tasks,
-                stack.services.len().render(),
+                stack.services.len().to_html(),
                 commas(last.map(|last| last.number)),
                 commas(last.map(|last| last.commit.as_str())),
                 time(last.map_or(0, |last| last.created_at)),
@@ -196,7 +196,7 @@ pub(super) async fn show(view: &ClusterView<'_>, name: &str, tab: Tab) -> Result
     })
 }
 
-async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Markup {
+async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Html {
     let selection =
         pb::ListTasksRequest { service_labels: vec![format!("{NAMESPACE_LABEL}={name}")], ..Default::default() };
     let updating: Vec<_> = stack.services.iter().filter(|service| service.is_updating()).take(DETAILS_MAX).collect();
@@ -213,7 +213,7 @@ async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Mar
     stack.follower.iter().for_each(|follower| problems::add_follower(&mut found, follower));
     let followed = match &stack.follower {
         Some(follower) => branch(view, follower).await,
-        None => Markup::default(),
+        None => Html::default(),
     };
     html! {
         (problems::list(found))
@@ -221,9 +221,9 @@ async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Mar
         @if let Some(last) = stack.revisions.last() {
             (facts(&[
                 ("Revision", html! { (last.number) ", deployed " (time(last.created_at)) }),
-                ("Author", last.author.render()),
-                ("Commit", last.commit.render()),
-                ("Message", last.note.render()),
+                ("Author", last.author.to_html()),
+                ("Commit", last.commit.to_html()),
+                ("Message", last.note.to_html()),
             ]))
         }
         (followed)
@@ -238,7 +238,7 @@ async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Mar
     }
 }
 
-async fn history(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Markup {
+async fn history(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Html {
     if stack.revisions.is_empty() {
         return empty("only `skep stack deploy` records revisions; each service has its own history");
     }
@@ -275,7 +275,7 @@ async fn history(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Ma
 }
 
 /// Shows the versions of services that were stored in a period. The API has no specs of revisions.
-fn changes(histories: &[Vec<pb::SpecRecord>], period: Range<u64>) -> Markup {
+fn changes(histories: &[Vec<pb::SpecRecord>], period: Range<u64>) -> Html {
     let mut pairs: Vec<_> = histories
         .iter()
         .flat_map(|records| records.windows(2))

@@ -1,6 +1,6 @@
 //! The table of tasks, and the pages of one task.
 
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use skep_proto::pb;
 use tonic::Status;
 
@@ -11,7 +11,7 @@ use crate::view::ClusterView;
 use crate::{logs, terminal};
 
 /// Shows one page of the selected tasks, those with problems first. Ended tasks are folded away.
-pub(super) async fn section(view: &ClusterView<'_>, selection: pb::ListTasksRequest) -> Markup {
+pub(super) async fn section(view: &ClusterView<'_>, selection: pb::ListTasksRequest) -> Html {
     let tasks = view.tasks(pb::ListTasksRequest { limit: ROWS_MAX + 1, offset: view.query.skip, ..selection }).await;
     let row = |task: &TaskSummary| {
         let links = html! { .row {
@@ -21,9 +21,9 @@ pub(super) async fn section(view: &ClusterView<'_>, selection: pb::ListTasksRequ
         let name = html! { a href=(task.url()) { (task.name()) } };
         [
             name,
-            task.state().render(),
+            task.state().to_html(),
             node_link(task),
-            task.task.spec_version.render(),
+            task.task.spec_version.to_html(),
             time(task.changed_at()),
             prose(&task.reason()),
             links,
@@ -54,7 +54,7 @@ fn is_old(task: &TaskSummary) -> bool {
     task.status.state() > pb::TaskState::Running
 }
 
-fn node_link(task: &TaskSummary) -> Markup {
+fn node_link(task: &TaskSummary) -> Html {
     html! { @if !task.entry.node_name.is_empty() { a href=(url("nodes", &id_text(&task.task.node_id))) { (task.entry.node_name) } } }
 }
 
@@ -64,7 +64,7 @@ pub(super) async fn show(view: &ClusterView<'_>, id: &str) -> Result<WebPage, St
         .banner.(task.state().0.class()) hidden[task.reason().is_empty()] { (prose(&task.reason())) }
         (facts(&[
             ("Node", node_link(&task)),
-            ("Image", task.entry.image.render()),
+            ("Image", task.entry.image.to_html()),
             ("Changed", time(task.changed_at())),
             ("Exit code", commas(task.status.exit_code)),
             ("Addresses", commas(task.task.addresses.iter().map(|address| &address.address))),
@@ -85,7 +85,7 @@ pub(super) async fn show_terminal(view: &ClusterView<'_>, id: &str) -> Result<We
     Ok(frame(view, &task, body))
 }
 
-fn frame(view: &ClusterView<'_>, task: &TaskSummary, body: Markup) -> WebPage {
+fn frame(view: &ClusterView<'_>, task: &TaskSummary, body: Html) -> WebPage {
     let mut tabs = vec![("Logs", task.url())];
     if view.may_exec() && task.runs() {
         tabs.push(("Terminal", task.url() + "/terminal"));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use skep_proto::model::history::{DAY_MS, MINUTE_MS, MS_NS, TAIL_MAX};
 use skep_proto::pb::history_client::HistoryClient;
 use skep_proto::pb::{self, TimelineKind};
@@ -92,7 +92,7 @@ async fn whole(
 }
 
 /// Shows the charts of a node's machine for the last day. A token for stacks sees none.
-pub(super) async fn machine_section(view: &ClusterView<'_>, node: &str, name: &str) -> Markup {
+pub(super) async fn machine_section(view: &ClusterView<'_>, node: &str, name: &str) -> Html {
     let until = now_ms().next_multiple_of(MINUTE_MS);
     let query = pb::HistoryQuery {
         node: node.to_owned(),
@@ -136,7 +136,7 @@ fn client(view: &ClusterView<'_>) -> HistoryClient<UserChannel> {
 }
 
 /// Shows the charts and the events. The script then fetches [`logs`], which a cookie alone does not permit.
-async fn overview(view: &ClusterView<'_>, query: &pb::HistoryQuery) -> Markup {
+async fn overview(view: &ClusterView<'_>, query: &pb::HistoryQuery) -> Html {
     let (samples, events, choices) = tokio::join!(
         whole(ANSWER_TIME_MAX, async { client(view).list_samples(query.clone()).await }),
         whole(ANSWER_TIME_MAX, async { client(view).list_timeline(query.clone()).await }),
@@ -161,7 +161,7 @@ async fn overview(view: &ClusterView<'_>, query: &pb::HistoryQuery) -> Markup {
 }
 
 /// Shows the failed requests and the lines.
-async fn logs(view: &ClusterView<'_>, query: &pb::HistoryQuery) -> Markup {
+async fn logs(view: &ClusterView<'_>, query: &pb::HistoryQuery) -> Html {
     let (status, path) = (view.query.status.trim().to_owned(), view.query.path.trim().to_owned());
     let newest = pb::HistoryQuery { tail: TAIL_MAX, status, path, ..query.clone() };
     let (requests, lines) = tokio::join!(
@@ -180,12 +180,12 @@ async fn logs(view: &ClusterView<'_>, query: &pb::HistoryQuery) -> Markup {
     }
 }
 
-fn warnings(pages: [&Result<pb::HistoryPage, Status>; 2]) -> Markup {
+fn warnings(pages: [&Result<pb::HistoryPage, Status>; 2]) -> Html {
     let all = BTreeSet::from_iter(pages.into_iter().flatten().flat_map(|page| &page.warnings));
     html! { @if !all.is_empty() { .banner.warning { @for warning in all { (prose(warning)) } } } }
 }
 
-fn part(page: &Result<pb::HistoryPage, Status>, show: impl Fn(&pb::HistoryPage) -> Markup) -> Markup {
+fn part(page: &Result<pb::HistoryPage, Status>, show: impl Fn(&pb::HistoryPage) -> Html) -> Html {
     page.as_ref().map_or_else(|status| empty(&explain(status)), show)
 }
 
@@ -230,7 +230,7 @@ async fn choices(view: &ClusterView<'_>) -> [Vec<String>; 2] {
     [names, view.nodes().await.unwrap_or_default().iter().map(|node| node.name().to_owned()).collect()]
 }
 
-fn toolbar(query: &PageQuery, range: &ChartRange<'_>, [names, nodes]: &[Vec<String>; 2]) -> Markup {
+fn toolbar(query: &PageQuery, range: &ChartRange<'_>, [names, nodes]: &[Vec<String>; 2]) -> Html {
     html! {
         form #selection .row.toolbar.range {
             input name="of" list="names" value=(query.of) placeholder="All stacks and services" aria-label="Stack or service";
@@ -247,7 +247,7 @@ fn toolbar(query: &PageQuery, range: &ChartRange<'_>, [names, nodes]: &[Vec<Stri
     }
 }
 
-fn search_bar(query: &PageQuery) -> Markup {
+fn search_bar(query: &PageQuery) -> Html {
     html! {
         .row.toolbar {
             input type="search" name="grep" form="selection" value=(query.grep) placeholder="Search the lines" aria-label="Search the lines";
@@ -258,7 +258,7 @@ fn search_bar(query: &PageQuery) -> Markup {
     }
 }
 
-fn charts(range: &ChartRange<'_>, page: &pb::HistoryPage) -> Markup {
+fn charts(range: &ChartRange<'_>, page: &pb::HistoryPage) -> Html {
     let (machines, services): (Vec<_>, Vec<_>) = page.samples.iter().partition(|series| series.service.is_empty());
     html! {
         (range.services(&services))
@@ -266,7 +266,7 @@ fn charts(range: &ChartRange<'_>, page: &pb::HistoryPage) -> Markup {
     }
 }
 
-fn event_table(events: &[pb::TimelineEvent], link: &dyn Fn(u64, u64) -> String) -> Markup {
+fn event_table(events: &[pb::TimelineEvent], link: &dyn Fn(u64, u64) -> String) -> Html {
     let row = |event: &pb::TimelineEvent| {
         let kind = match event.kind() {
             TimelineKind::Release => Badge(Tone::Busy, "Release"),
@@ -282,8 +282,8 @@ fn event_table(events: &[pb::TimelineEvent], link: &dyn Fn(u64, u64) -> String) 
             html! { @if event.is_open { "not ended" } @else if event.until != 0 { (clock(event.until, is_exact)) } };
         [
             html! { a href=(around) { (clock(event.at, is_exact)) } },
-            kind.render(),
-            shorten(&event.sentence()).render(),
+            kind.to_html(),
+            shorten(&event.sentence()).to_html(),
             end,
         ]
     };
@@ -293,7 +293,7 @@ fn event_table(events: &[pb::TimelineEvent], link: &dyn Fn(u64, u64) -> String) 
     }
 }
 
-fn request_table(query: &PageQuery, (since, until): (u64, u64), requests: &[pb::FailedRequest]) -> Markup {
+fn request_table(query: &PageQuery, (since, until): (u64, u64), requests: &[pb::FailedRequest]) -> Html {
     let row = |request: &pb::FailedRequest| {
         let record = request.record.clone().unwrap_or_default();
         let end = record.time_ns / MS_NS;
@@ -303,14 +303,14 @@ fn request_table(query: &PageQuery, (since, until): (u64, u64), requests: &[pb::
         let lines = address(&own, &from.to_string(), &to.to_string()) + "#lines";
         [
             html! { a href=(lines) { (clock(end, true)) } },
-            record.status.render(),
+            record.status.to_html(),
             html! { code { (record.method) " " (record.host) (record.path) } },
             html! { (record.duration_us / 1_000) " ms" },
-            record.service.render(),
+            record.service.to_html(),
             html! { @if request.revision != 0 { (request.revision) } },
             html! { @if !record.task.is_empty() { a href=(url("tasks", &record.task)) { (format!("{:.8}", record.task)) } " " (request.task_node) } },
-            record.node.render(),
-            record.error.render(),
+            record.node.to_html(),
+            record.error.to_html(),
         ]
     };
     let columns = ["Time", "Status", "Request", "Duration", "Service", "Revision", "Task", "Entered at", "Error"];
@@ -332,7 +332,7 @@ fn request_table(query: &PageQuery, (since, until): (u64, u64), requests: &[pb::
     }
 }
 
-fn line_list(page: &pb::HistoryPage) -> Markup {
+fn line_list(page: &pb::HistoryPage) -> Html {
     html! {
         @if page.lines.is_empty() { (empty("There are none")) } @else {
             .screen.lines { div { @for line in &page.lines {

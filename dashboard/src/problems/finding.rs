@@ -1,6 +1,6 @@
 //! One problem, as a part of a page and as a message of the API.
 
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use skep_proto::pb::{self, ProblemSeverity};
 
 use crate::html::{Tone, prose, shorten};
@@ -16,7 +16,7 @@ pub(crate) struct Finding {
     pub url: String,
     pub reason: String,
     pub advice: String,
-    pub buttons: Markup,
+    pub buttons: Html,
     /// The problem is likely to end by itself, so a notification waits longer.
     pub may_pass: bool,
 }
@@ -30,7 +30,7 @@ impl Finding {
             url: url.into(),
             reason: String::new(),
             advice: String::new(),
-            buttons: Markup::default(),
+            buttons: Html::default(),
             may_pass: false,
         }
     }
@@ -62,20 +62,20 @@ impl Finding {
     }
 }
 
-impl Render for Finding {
-    fn render(&self) -> Markup {
-        html! {
+impl ToHtml for Finding {
+    fn append_html_to(&self, output: &mut maud::Output) {
+        output.push(html! {
             li.problem.(self.tone.class()) {
                 (self.tone.icon())
                 div { h3 { a href=(self.url) { (self.title) } } (prose(&self.reason)) .muted.advice { (prose(&self.advice)) } }
                 .row { (self.buttons) }
             }
-        }
+        });
     }
 }
 
 /// Shows problems, worst first.
-pub(crate) fn list(mut problems: Vec<Finding>) -> Markup {
+pub(crate) fn list(mut problems: Vec<Finding>) -> Html {
     problems.sort_by_key(|problem| problem.tone);
     html! {
         ul #problems .card hidden[problems.is_empty()] {

@@ -45,13 +45,11 @@ pub const UNDELIVERED_ID: &str = "swarm/notifications";
 const EXPLAINED_MAX: usize = 200;
 
 /// Returns the current problems, worst first. Fails if the managers do not answer every question.
-#[must_use]
 pub fn find_problems(daemon: ApiLink) -> BoxFuture<'static, Result<Vec<pb::SwarmProblem>, Status>> {
     Box::pin(async move { Ok(list_problems(daemon).await?.problems) })
 }
 
 /// Like [`find_problems`], with the notes for people.
-#[must_use]
 pub fn list_problems(daemon: ApiLink) -> BoxFuture<'static, Result<pb::ProblemList, Status>> {
     Box::pin(async move {
         let cache = ReplyCache::default();

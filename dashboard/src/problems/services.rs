@@ -1,7 +1,7 @@
 //! The problems of services, jobs and deploys.
 
 use futures_util::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use skep_proto::model::data_mark::is_wait_for_data;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb::{self, RunState, StackState, SymptomKind, TaskState};
@@ -42,7 +42,7 @@ pub(crate) async fn of_stack(view: &ClusterView<'_>, name: &str, revisions: &[pb
     )
 }
 
-fn last_logs(cause: Option<&TaskSummary>) -> Markup {
+fn last_logs(cause: Option<&TaskSummary>) -> Html {
     let failed = cause.filter(|task| matches!(task.status.state(), TaskState::Failed | TaskState::Complete));
     html! { @if let Some(task) = failed { a.button href=(task.url()) { "Last logs" } } }
 }
@@ -181,7 +181,7 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
 }
 
 /// Offers the ways out that the managers name for a service that waits for its data.
-async fn data_buttons(view: &ClusterView<'_>, name: &str, progress: &pb::ServiceProgress) -> Markup {
+async fn data_buttons(view: &ClusterView<'_>, name: &str, progress: &pb::ServiceProgress) -> Html {
     let offers = |command: &str| progress.slots.iter().any(|slot| slot.error.contains(command));
     let nodes = view.nodes().await.unwrap_or_default();
     html! {

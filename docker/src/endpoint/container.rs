@@ -145,7 +145,7 @@ async fn update(mut call: Call) -> Answer {
         removed_link: None,
         // Update the stored create request only if there is one. Containers that were not created
         // through this API have none.
-        api_data: Some(request.text()).filter(|_| !container.config.api_data.is_empty()),
+        api_data: (!container.config.api_data.is_empty()).then(|| request.text()),
     };
     containers.update(&call.name, update).await?;
     Ok(Reply::json(&Updated { warnings: None }))

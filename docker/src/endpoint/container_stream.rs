@@ -161,7 +161,7 @@ impl Attachment {
         let selection = StreamSelection { stdin: query.flag("stdin"), stdout, stderr };
         let started = if query.flag("stream") { Some(containers.attach(&container.id, selection)?) } else { None };
         let old_lines = if query.flag("logs") { Some(containers.logs(&container.id, log.query)?) } else { None };
-        let detach_keys = Some(detach_keys).filter(|_| container.config.spec.terminal);
+        let detach_keys = container.config.spec.terminal.then_some(detach_keys);
         let options = AttachOptions { has_frames: log.has_frames, detach_keys };
         let (stop, events) = (call.api.stop.clone(), call.api.config.events.clone());
         Ok(Self { container, log, old_lines, started, options, stop, events })

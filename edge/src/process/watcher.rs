@@ -30,7 +30,6 @@ const THREADS_MAX: usize = 16;
 const MEMORY_PER_CONNECTION: u64 = 256 << 10;
 
 /// Runs the edge. The process must have been started by [`Edge`](crate::Edge), and have one thread.
-#[must_use]
 pub fn main() -> ExitCode {
     sys::close_inherited();
     if run().is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }

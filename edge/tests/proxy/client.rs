@@ -75,7 +75,10 @@ pub(crate) async fn echoes(socket: &mut TcpStream) -> bool {
 pub(crate) fn trusting(identity: &PemIdentity) -> ConfigBuilder<ClientConfig, WantsClientCert> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(identity.chain.as_bytes()).unwrap()).unwrap();
-    ClientConfig::builder().with_root_certificates(roots)
+    ClientConfig::builder_with_provider(skep_common::tls::provider())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
 }
 
 pub(crate) async fn connect_tls(

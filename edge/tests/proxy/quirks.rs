@@ -44,7 +44,14 @@ pub(crate) fn own_tls() -> TlsAcceptor {
     let own = identity("other.invalid");
     let chain = vec![CertificateDer::from_pem_slice(own.chain.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(own.key.0.as_bytes()).unwrap();
-    TlsAcceptor::from(Arc::new(ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap()))
+    TlsAcceptor::from(Arc::new(
+        ServerConfig::builder_with_provider(skep_common::tls::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth()
+            .with_single_cert(chain, key)
+            .unwrap(),
+    ))
 }
 
 #[tokio::test]

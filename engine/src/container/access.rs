@@ -131,7 +131,7 @@ impl Containers {
         if access != FilesAccess::Own {
             locks.transfer = Some(container.transfers.begin());
         }
-        locks.change = Some(change).filter(|_| access == FilesAccess::Own && run.stage != RunStage::Running);
+        locks.change = (access == FilesAccess::Own && run.stage != RunStage::Running).then_some(change);
         let has_volumes = !has_process && !record.config.volumes.is_empty();
         let volume_user = has_volumes.then(|| format!("{} (copy {})", record.id, random_id()));
         let reservation =

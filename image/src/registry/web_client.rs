@@ -103,7 +103,7 @@ impl ServerPool {
         let roots = roots.ok().filter(|roots| roots.is_empty() == options.extra_roots.is_empty());
         settings.extra_roots = roots.ok_or_else(|| invalid("the root certificate is not in the format PEM"))?;
         if options.is_direct {
-            settings.proxies = Arc::new(Matcher::builder().build());
+            settings.proxies = Arc::new(Matcher::builder().build_lossy());
         }
         let connector = Connector::new(Arc::new(settings), server);
         let mut builder = Client::builder(TokioExecutor::new());

@@ -7,7 +7,8 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
 use rustls_pki_types::{CertificateDer, UnixTime};
-use skep_proto::tls::{ALPN, TlsError, identity, nearest_valid_time, provider, root_store};
+use skep_common::tls::provider;
+use skep_proto::tls::{ALPN, TlsError, identity, nearest_valid_time, root_store};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 

@@ -81,8 +81,6 @@ pub fn resolve(
     let query = match Packet::parse(message) {
         Ok(query) if query.opcode() == OPCODE::StandardQuery => query,
         Ok(_) => return refuse(ErrorCode::NotImplemented),
-        // The parser does not know this record type, but an upstream server may know it.
-        Err(SimpleDnsError::InvalidQType(_)) => return Resolution::Forward,
         Err(_) => return refuse(ErrorCode::Format),
     };
     let [question] = query.questions.as_slice() else { return refuse(ErrorCode::Format) };
@@ -154,7 +152,8 @@ fn encode(query: &Packet<'_>, data: Vec<RData<'static>>, transport: QueryTranspo
         answer.set_flags(PacketFlag::RECURSION_DESIRED);
     }
     answer.questions.clone_from(&query.questions);
-    *answer.opt_mut() = query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: UDP_BYTES_MAX, version: 0 });
+    *answer.opt_mut() =
+        query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: UDP_BYTES_MAX, version: 0, flags: 0 });
     let limit = match transport {
         QueryTransport::Tcp => u16::MAX,
         QueryTransport::Udp => query.opt().map_or(0, |opt| opt.udp_packet_size).clamp(UDP_BYTES_PLAIN, UDP_BYTES_MAX),

@@ -138,7 +138,9 @@ impl LogForwarder {
     fn message(&self, line: &LogLine) -> Vec<u8> {
         let at = Timestamp::from_nanosecond(line.at_ns().into()).unwrap_or_default();
         match &self.config {
-            ReceiverConfig::Syslog(config) => syslog::message(config, line, &at.to_zoned(self.zone.clone()), self.pid),
+            ReceiverConfig::Syslog(config) => {
+                syslog::message(config, line, &at.to_zoned_datetime(self.zone.clone()), self.pid)
+            }
             ReceiverConfig::Journald { fields } => journal::entry(fields, line, at),
         }
     }

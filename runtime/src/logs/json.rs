@@ -157,11 +157,11 @@ fn rotated_path(path: &Path, age: u64) -> PathBuf {
 /// Opens or creates the current file. Ends a line that a power failure has left incomplete.
 fn open_file(path: &Path) -> io::Result<File> {
     let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o640).open(path)?;
-    let mut last = [b'\n'];
+    let mut last = *b"\n";
     if let Some(at) = file.metadata()?.len().checked_sub(1) {
         file.read_at(&mut last, at)?;
     }
-    if last != [b'\n'] {
+    if last != *b"\n" {
         file.write_all(b"\n")?;
     }
     Ok(file)

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use jiff::Zoned;
+use jiff::ZonedDateTime;
 
 use super::{LogLine, LogOptionError, Stream, SyslogConfig, SyslogFormat};
 
@@ -99,7 +99,7 @@ pub fn field(text: &str) -> String {
 /// Formats a log line as a syslog message, with the local timestamp `at` and the process id `pid`.
 /// The message ends with a newline, which separates messages on a stream.
 #[must_use]
-pub fn message(config: &SyslogConfig, line: &LogLine, at: &Zoned, pid: u32) -> Vec<u8> {
+pub fn message(config: &SyslogConfig, line: &LogLine, at: &ZonedDateTime, pid: u32) -> Vec<u8> {
     let severity = match line.stream {
         Stream::Stdout => 6,
         Stream::Stderr => 3,
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn syslog_messages_have_the_requested_format() {
-        let at: Zoned = "2026-03-01T09:05:07.123456789+01:00[+01:00]".parse().unwrap();
+        let at: ZonedDateTime = "2026-03-01T09:05:07.123456789+01:00[+01:00]".parse().unwrap();
         let line = |stream| LogLine { at_ms: 0, rest_ns: 0, stream, bytes: b"hello".to_vec(), partial: false };
         let text = |format: &str, stream| {
             let config = SyslogConfig {

@@ -107,7 +107,7 @@ pub(crate) fn shift_attributes(attributes: &mut [(Vec<u8>, Vec<u8>)], shift: imp
             value[3] = if root == [0; 4] { CAPABILITY_V2 } else { CAPABILITY_V3 };
             value.extend(root.iter().filter(|_| root != [0; 4]));
         } else if name.starts_with(b"system.posix_acl_") {
-            let entries = value.get_mut(4..).unwrap_or_default().chunks_exact_mut(8);
+            let entries = value.get_mut(4..).unwrap_or_default().as_chunks_mut::<8>().0.iter_mut();
             for entry in entries.filter(|entry| NAMED_ACL_TAGS.iter().any(|tag| entry.starts_with(tag))) {
                 let id = shifted(&entry[4..]);
                 entry[4..].copy_from_slice(&id);

@@ -126,9 +126,9 @@ fn with_part(label: &str, position: usize, value: &str) -> String {
 fn level(id: &str) -> String {
     let hash = ring::digest::digest(&ring::digest::SHA256, id.as_bytes());
     let mut categories = BTreeSet::new();
-    for pair in hash.as_ref().chunks_exact(2) {
+    for pair in hash.as_ref().as_chunks().0 {
         if categories.len() < CATEGORIES_PER_CONTAINER {
-            categories.insert(u16::from_le_bytes([pair[0], pair[1]]) % CATEGORIES);
+            categories.insert(u16::from_le_bytes(*pair) % CATEGORIES);
         }
     }
     let names: Vec<String> = categories.iter().map(|number| format!("c{number}")).collect();

@@ -32,7 +32,6 @@ const BACKLOG: i32 = 64;
 ///
 /// A forked process also returns from this function if it fails. For example, an init process
 /// returns if it cannot execute the program.
-#[must_use]
 pub fn main(args: &[OsString]) -> ExitCode {
     if let [program] = args
         && let Some(program) = program.to_str().and_then(|text| text.parse().ok())

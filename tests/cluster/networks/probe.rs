@@ -93,7 +93,7 @@ pub(super) fn resolve(name: &str) -> Result<BTreeSet<Ipv4Addr>> {
     socket.send_to(&query, "127.0.0.11:53")?;
     let length = socket.recv(&mut answer).with_context(|| format!("resolve {name}"))?;
     // Each record has 16 bytes: a name pointer (2), fixed fields (10), and the address (4).
-    let records = answer[query.len()..length].chunks_exact(16).take(usize::from(answer[7]));
+    let records = answer[query.len()..length].as_chunks::<16>().0.iter().take(usize::from(answer[7]));
     Ok(records.map(|record| Ipv4Addr::new(record[12], record[13], record[14], record[15])).collect())
 }
 

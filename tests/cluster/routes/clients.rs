@@ -78,7 +78,13 @@ impl Clients {
         roots
             .add(CertificateDer::from_pem_slice(skep(&swarm.machines[0], "route root").ok().as_bytes()).unwrap())
             .unwrap();
-        let tls = Arc::new(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth());
+        let tls = Arc::new(
+            ClientConfig::builder_with_provider(skep_common::tls::provider())
+                .with_safe_default_protocol_versions()
+                .unwrap()
+                .with_root_certificates(roots)
+                .with_no_client_auth(),
+        );
         let mut clients = Vec::new();
         for machine in &swarm.machines {
             let client = Arc::new(Client {

@@ -106,7 +106,6 @@ impl RpcInput {
     }
 
     /// Returns the content of a stream of `BytesMessage`s.
-    #[must_use]
     pub fn into_bytes(self) -> BoxStream<'static, Result<Bytes, Status>> {
         self.0.map(|message| message.and_then(decode)).boxed()
     }

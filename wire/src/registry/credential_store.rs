@@ -160,7 +160,7 @@ impl CredentialStore {
                 serde_json::to_string(&HelperEntry::new(registry, credentials)).expect("text can be written as JSON");
             self.run_helper(helper, "store", &entry)?;
         }
-        config.insert(registry, Some(credentials).filter(|_| helper.is_none()));
+        config.insert(registry, helper.is_none().then_some(credentials));
         self.write(&config)?;
         Ok(helper.is_none())
     }

@@ -113,5 +113,5 @@ async fn pull(client: &DockerClient, image: &str, platform: &str, quiet: bool) -
     let request = ApiRequest::post("/images/create", "").with("fromImage", &name.repository()).with("tag", &version);
     let credentials = credentials_for(name.registry())?;
     let request = request.with_non_empty("platform", platform).with_credentials(credentials.as_ref());
-    show_progress(client.lines(request).await?, Some(Sink::Err).filter(|_| !quiet)).await
+    show_progress(client.lines(request).await?, (!quiet).then_some(Sink::Err)).await
 }

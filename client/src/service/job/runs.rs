@@ -137,7 +137,7 @@ fn footer(status: &JobStatus, zone: &Zone) -> String {
 /// Returns a time in the time zone of the schedule, such as `2026-03-29 03:30:00 CEST`.
 pub(super) fn local_time(at: Moment, zone: &Zone) -> String {
     let instant = i64::try_from(at.0).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or_default();
-    instant.to_zoned(zone.time_zone()).strftime("%Y-%m-%d %H:%M:%S %Z").to_string()
+    instant.to_zoned_datetime(zone.time_zone()).strftime("%Y-%m-%d %H:%M:%S %Z").to_string()
 }
 
 #[cfg(test)]

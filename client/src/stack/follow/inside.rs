@@ -89,7 +89,7 @@ impl FollowedDeploy {
         let hash = |source: &String| {
             let is_empty =
                 !matches!(local_files(source), skep_compose::LocalFiles::Folder | skep_compose::LocalFiles::File);
-            let files = Some(source).filter(|_| !is_empty).and_then(|it| MountedFiles::list(Path::new(it), &[]).ok());
+            let files = (!is_empty).then_some(source).and_then(|it| MountedFiles::list(Path::new(it), &[]).ok());
             files.and_then(|files| files.fingerprint().ok()).unwrap_or_default()
         };
         stack.unsent_paths().iter().map(|(name, source)| (name.clone(), hash(source))).collect()

@@ -199,7 +199,7 @@ fn start_text(started_ms: u64, context: &TopContext) -> String {
     let at = i64::try_from(started_ms).ok().and_then(|at| Timestamp::from_millisecond(at).ok()).unwrap_or_default();
     let is_old = context.now_ms.saturating_sub(started_ms) >= 24 * 3600 * 1000;
     let format = if is_old { "%b%d" } else { "%H:%M" };
-    at.to_zoned(context.time_zone.clone()).strftime(format).to_string()
+    at.to_zoned_datetime(context.time_zone.clone()).strftime(format).to_string()
 }
 
 /// Returns a duration as `[DAYS-]HH:MM:SS`. If `has_hours` is false, a duration below one hour is

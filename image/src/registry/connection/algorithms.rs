@@ -5,8 +5,8 @@ use std::sync::{Arc, LazyLock};
 
 use p521::ecdsa::signature::Signer as _;
 use p521::ecdsa::signature::hazmat::PrehashVerifier;
-use p521::elliptic_curve::rand_core::OsRng;
-use p521::elliptic_curve::sec1::ToEncodedPoint;
+use p521::elliptic_curve::Generate;
+use p521::elliptic_curve::sec1::ToSec1Point;
 use p521::pkcs8::DecodePrivateKey;
 use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
 use rustls::crypto::{ActiveKeyExchange, CryptoProvider, SharedSecret, SupportedKxGroup};
@@ -32,7 +32,7 @@ static MORE_ECDSA: [&dyn SignatureVerificationAlgorithm; 5] = [
 
 /// The algorithms of all connections to registries.
 pub(super) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = Arc::unwrap_or_clone(skep_common::tls::provider());
     let known = &mut provider.signature_verification_algorithms;
     known.all = [known.all, &MORE_ECDSA].concat().leak();
     known.mapping = [known.mapping, &[(SignatureScheme::ECDSA_NISTP521_SHA512, &MORE_ECDSA[..1])]].concat().leak();
@@ -100,7 +100,7 @@ impl SigningKey for P521Key {
     }
 
     fn public_key(&self) -> Option<SubjectPublicKeyInfoDer<'_>> {
-        Some(public_key_to_spki(&ECDSA_P521, self.0.public_key().to_encoded_point(false)))
+        Some(public_key_to_spki(&ECDSA_P521, self.0.public_key().to_sec1_point(false)))
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
@@ -111,7 +111,7 @@ impl SigningKey for P521Key {
 impl Signer for P521Key {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
         let signature = p521::ecdsa::SigningKey::from_bytes(&self.0.to_bytes()).and_then(|key| key.try_sign(message));
-        let signature = signature.map_err(|error| rustls::Error::General(error.to_string()))?;
+        let signature: p521::ecdsa::Signature = signature.map_err(|error| rustls::Error::General(error.to_string()))?;
         Ok(signature.to_der().as_bytes().to_vec())
     }
 
@@ -125,8 +125,8 @@ struct P521Group;
 
 impl SupportedKxGroup for P521Group {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, rustls::Error> {
-        let secret = p521::ecdh::EphemeralSecret::random(&mut OsRng);
-        Ok(Box::new(P521Exchange { public: secret.public_key().to_encoded_point(false), secret }))
+        let secret = p521::ecdh::EphemeralSecret::try_generate().map_err(|_| rustls::Error::FailedToGetRandomBytes)?;
+        Ok(Box::new(P521Exchange { public: secret.public_key().to_sec1_point(false), secret }))
     }
 
     fn name(&self) -> NamedGroup {
@@ -136,7 +136,7 @@ impl SupportedKxGroup for P521Group {
 
 struct P521Exchange {
     secret: p521::ecdh::EphemeralSecret,
-    public: p521::EncodedPoint,
+    public: p521::Sec1Point,
 }
 
 impl ActiveKeyExchange for P521Exchange {

@@ -327,7 +327,7 @@ mod tests {
         mut settings: RegistrySettings,
         url: &'static str,
     ) -> Result<(), RegistryConnectError> {
-        settings.proxies = Arc::new(Matcher::builder().all(proxy).build());
+        settings.proxies = Arc::new(Matcher::builder().all(proxy).build_strict().unwrap());
         let connector = Connector::new(Arc::new(settings), "reg.test");
         connector.oneshot(Uri::from_static(url)).await.map(drop)
     }

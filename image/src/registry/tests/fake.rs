@@ -189,7 +189,6 @@ impl FakeRegistry {
 
     /// Records a request. Returns the next fault to inject into this request, or an error response
     /// if the request is refused.
-    #[expect(clippy::result_large_err, reason = "it is a test")]
     fn check(&self, request: &Request<Incoming>) -> Result<Option<RegistryFault>, Response<Body>> {
         let mut state = self.state.lock();
         let text = |name| request.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);

@@ -23,7 +23,8 @@ async fn unencrypted_registry_is_reached_through_a_proxy_without_a_tunnel() {
     proxy.add_image("web", "latest", &[tar(1, 10)]);
     proxy.fail("", RegistryFault::Status(403, Vec::new()));
     let mut settings = RegistrySettings::new(&[], &["reg.test".to_owned()]).unwrap();
-    settings.proxies = Arc::new(Matcher::builder().all(format!("http://user:word@{}", proxy.address)).build());
+    settings.proxies =
+        Arc::new(Matcher::builder().all(format!("http://user:word@{}", proxy.address)).build_strict().unwrap());
     Node::with(settings).pull("reg.test/web").await.unwrap();
     assert_eq!(proxy.downloads("http://reg.test/v2/web/"), 3);
     assert!(proxy.seen("").iter().all(|seen| seen.proxy_authorization.as_deref() == Some("Basic dXNlcjp3b3Jk")));

@@ -33,7 +33,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 const LINES_MAX: usize = 256;
 
 /// The only error is that the reader has gone.
-type Sent<T> = Result<(), SendError<T>>;
+type Sent = Result<(), SendError<pb::ServiceLogsReply>>;
 
 /// The services and the further tasks whose logs a user wants.
 #[derive(Clone, Debug)]
@@ -85,7 +85,7 @@ struct LogReplies {
 }
 
 impl LogReplies {
-    async fn send(&mut self, page: pb::HistoryPage) -> Sent<pb::ServiceLogsReply> {
+    async fn send(&mut self, page: pb::HistoryPage) -> Sent {
         for warning in page.warnings {
             self.out.send(pb::ServiceLogsReply { warning, ..Default::default() }).await?;
         }
@@ -131,7 +131,7 @@ impl HistoryService {
         Ok(replies.map(Ok).boxed())
     }
 
-    async fn send_logs(&self, selection: LogSelection, mut replies: LogReplies) -> Sent<pb::ServiceLogsReply> {
+    async fn send_logs(&self, selection: LogSelection, mut replies: LogReplies) -> Sent {
         let (mut question, finish) = (selection.question(), CancellationToken::new());
         let mut asked = selection.nodes(&self.store.read());
         let answers = match selection.options.follow {
@@ -186,7 +186,7 @@ impl HistoryService {
         mut question: pb::HistoryQuestion,
         finish: CancellationToken,
         out: Sender<NodeMessage>,
-    ) -> Sent<NodeMessage> {
+    ) -> Option<()> {
         let (mut tasks, mut is_reported) = (Vec::new(), false);
         loop {
             let (earlier, is_last_try) = (u32::try_from(tasks.len()).unwrap_or(u32::MAX), finish.is_cancelled());
@@ -195,7 +195,7 @@ impl HistoryService {
             if let Some(Err(reason)) = &message
                 && !std::mem::replace(&mut is_reported, true)
             {
-                out.send(Err(reason.clone())).await?;
+                out.send(Err(reason.clone())).await.ok()?;
             }
             while let Some(Ok(mut answer)) = message {
                 let page = answer.page.get_or_insert_default();
@@ -213,14 +213,14 @@ impl HistoryService {
                     *options = pb::LogOptions { tail: -1, since: options.since.max(answer.caught_up_at), ..*options };
                 }
                 let is_last = answer.is_last;
-                out.send(Ok(answer)).await?;
+                out.send(Ok(answer)).await.ok()?;
                 if is_last {
-                    return Ok(());
+                    return Some(());
                 }
                 message = messages.next().await;
             }
             if is_last_try {
-                return Ok(());
+                return Some(());
             }
             sleep(LOOK_EVERY).await;
         }

@@ -103,7 +103,7 @@ impl MemoryDisk {
         match read_after_bit_flip(last, bit) {
             Some(read) if read == last => None,
             Some(_) => Some(BitFlipOutcome::Undetected),
-            None => Some(BitFlipOutcome::Detected).filter(|_| last.len() == TAIL),
+            None => (last.len() == TAIL).then_some(BitFlipOutcome::Detected),
         }
     }
 

@@ -28,7 +28,7 @@ const SAMPLE_STEPS: u64 = 3;
 /// Reads the counters of the edges, and samples of their logs.
 pub(super) async fn count_requests(store: &Store) {
     *store.edges().traffic.lock() = TrafficHistory::default();
-    for step in 0_u64.. {
+    for step in (0..SAMPLE_STEPS).cycle() {
         let answers = store.ask_edges(|_| pb::EdgeQuestion::default()).await;
         let busy = answers.iter().filter(|(_, reply)| reply.as_ref().is_some_and(|it| !it.traffic.is_empty()));
         let nodes = Vec::from_iter(busy.map(|(node, _)| *node).take(NODES_MAX));
@@ -42,7 +42,7 @@ pub(super) async fn count_requests(store: &Store) {
         };
         let mut records = Vec::new();
         // A busy service without failures must not displace the records of the others.
-        for group in [Some(failing), step.is_multiple_of(SAMPLE_STEPS).then_some(others)].into_iter().flatten() {
+        for group in [Some(failing), (step == 0).then_some(others)].into_iter().flatten() {
             let services = Vec::from_iter(group.into_iter().map(|(name, _)| name));
             let after_ns = (sys::now() - RECENT).0.saturating_mul(1_000_000);
             let question = pb::EdgeQuestion { tail: RECORDS_MAX, after_ns, services, ..Default::default() };

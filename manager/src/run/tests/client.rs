@@ -289,7 +289,7 @@ pub(super) async fn channel(address: SocketAddr, root: &str, credentials: Option
 fn client_config(root: &str, credentials: Option<&NodeCredentials>) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(root.as_bytes()).unwrap()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = skep_common::tls::provider();
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let builder = builder.with_root_certificates(roots);
     let mut config = match credentials {

@@ -50,7 +50,8 @@ fn copy_into_container(sandbox: &Sandbox, archive: &[u8]) -> bool {
 /// Fixes all header checksums. Otherwise the tar reader would reject almost every mutated input.
 fn with_checksums(bytes: &[u8]) -> Vec<u8> {
     let mut archive = bytes.to_vec();
-    for block in archive.chunks_exact_mut(BLOCK_BYTES).filter(|block| block[257..].starts_with(b"ustar")) {
+    for block in archive.as_chunks_mut::<BLOCK_BYTES>().0.iter_mut().filter(|block| block[257..].starts_with(b"ustar"))
+    {
         let mut header = Header::new_old();
         header.as_mut_bytes().copy_from_slice(block);
         header.set_cksum();

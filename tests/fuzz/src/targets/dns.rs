@@ -76,7 +76,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let encode = |(name, kind, has_edns): (&str, TYPE, bool)| {
         let mut query = Packet::new_query(7);
         query.questions.push(Question::new(Name::new_unchecked(name), kind.into(), CLASS::IN.into(), false));
-        *query.opt_mut() = has_edns.then(|| OPT { opt_codes: Vec::new(), udp_packet_size: 1232, version: 0 });
+        *query.opt_mut() = has_edns.then(|| OPT { opt_codes: Vec::new(), udp_packet_size: 1232, version: 0, flags: 0 });
         query.build_bytes_vec().unwrap()
     };
     questions.into_iter().map(encode).collect()

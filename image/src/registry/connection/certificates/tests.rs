@@ -23,7 +23,7 @@ fn authority_and_server() -> (String, TlsAcceptor) {
     let server_key = KeyPair::generate().unwrap();
     let server = CertificateParams::new(vec!["reg.io".to_owned()]).unwrap();
     let certificate = server.signed_by(&server_key, &Issuer::new(params, key)).unwrap();
-    let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ServerConfig::builder_with_provider(skep_common::tls::provider());
     let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let key = PrivateKeyDer::try_from(server_key.serialize_der()).unwrap();
     let config = builder.with_single_cert(vec![certificate.der().clone()], key).unwrap();
