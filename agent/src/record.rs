@@ -207,6 +207,8 @@ impl TryFrom<RecordMessage> for TaskRecord {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
     use skep_proto::model::{ContainerSpec, DesiredState, Moment, ServiceId, TaskId, TaskSpec, TaskState, TaskStatus};
 
@@ -265,7 +267,7 @@ mod tests {
         let bytes = encoded(&list);
         assert!(!bytes.windows(7).any(|part| part == b"hunter2"));
         assert_eq!(decode(&bytes, &KEY).unwrap(), list);
-        assert!(matches!(decode(&bytes, &[4; KEY_LEN]), Err(DecodeError::Sealed)));
+        assert_matches!(decode(&bytes, &[4; KEY_LEN]), Err(DecodeError::Sealed));
     }
 
     #[test]
@@ -276,7 +278,7 @@ mod tests {
         assert_eq!(decode(&old, &KEY).unwrap().templates, list().templates);
         let first = [MAGIC_1.as_slice(), &crc32fast::hash(&body).to_be_bytes(), &body].concat();
         assert_eq!(decode(&first, &KEY).unwrap().templates, list().templates);
-        assert!(matches!(decode(&first[..first.len() - 1], &KEY), Err(DecodeError::Sealed)));
+        assert_matches!(decode(&first[..first.len() - 1], &KEY), Err(DecodeError::Sealed));
     }
 
     #[test]

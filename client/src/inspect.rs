@@ -142,6 +142,8 @@ async fn get(daemon: &Daemon, name: &str, kind: InspectType, has_size: bool) -> 
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -154,7 +156,7 @@ mod tests {
             text.contains("on this node") && text.contains("this manager is locked") && !text.contains("service"),
             "{text}"
         );
-        assert!(matches!(miss(Status::not_found("").into()), Ok(Miss::NotFound)));
+        assert_matches!(miss(Status::not_found("").into()), Ok(Miss::NotFound));
         assert!(miss(Status::internal("disk full").into()).is_err());
     }
 }

@@ -302,6 +302,7 @@ impl<'de> Visitor<'de> for Values<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::fs;
 
     use super::*;
@@ -388,6 +389,6 @@ mod tests {
 
     #[test]
     fn named_file_must_exist() {
-        assert!(matches!(load(Some(Path::new("/no/such/file"))), Err(ConfigError::Read { .. })));
+        assert_matches!(load(Some(Path::new("/no/such/file"))), Err(ConfigError::Read { .. }));
     }
 }

@@ -261,6 +261,7 @@ fn chain_ids(diff_ids: &[Digest]) -> Vec<Digest> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::Arc;
 
     use super::*;
@@ -317,10 +318,7 @@ mod tests {
         let by_digest = [format!("x/web@{a}"), format!("other@{a}")];
         let references = ["x/web:1", "x/web:2", &by_digest[0], &by_digest[1]];
         let mut images = catalogue(&[("a", None, &references)]);
-        assert!(matches!(
-            images.clone().remove(a.hex(), &none, false),
-            Err(ImageError::MustForce { references: 4, .. })
-        ));
+        assert_matches!(images.clone().remove(a.hex(), &none, false), Err(ImageError::MustForce { references: 4, .. }));
         let all = remove(&mut images.clone(), a.short(), &none, true).unwrap();
         assert_eq!(all, "-other@ -x/web:1 -x/web:2 -x/web@ a");
         assert_eq!(remove(&mut images, "x/web:1", &none, false).unwrap(), "-x/web:1");
@@ -338,12 +336,10 @@ mod tests {
         for text in ["web:1", &id] {
             for (users, expected, state) in [(&running, "c1", true), (&stopped, "c0", false)] {
                 let error = images.clone().remove(text, users, false).unwrap_err();
-                assert!(
-                    matches!(&error, ImageError::InUse { user, is_running, .. } if user == expected && *is_running == state)
-                );
+                assert_matches!(&error, ImageError::InUse { user, is_running, .. } if user == expected && *is_running == state);
             }
         }
-        assert!(matches!(images.clone().remove(&id, &running, true), Err(ImageError::InUse { .. })));
+        assert_matches!(images.clone().remove(&id, &running, true), Err(ImageError::InUse { .. }));
         assert_eq!(remove(&mut images.clone(), "web:1", &running, true).unwrap(), "-web:1");
         let mut images = images;
         assert_eq!(remove(&mut images, &id, &stopped, true).unwrap(), "-web:1 a");
@@ -360,7 +356,7 @@ mod tests {
     fn unnamed_parent_image_is_removed_with_its_last_child() {
         let mut images = catalogue(&[("a", None, &["base:1"]), ("b", Some("a"), &[]), ("c", Some("b"), &["web:1"])]);
         let none = ImageUsers::default();
-        assert!(matches!(images.remove(digest("a").hex(), &none, true), Err(ImageError::HasChildren { .. })));
+        assert_matches!(images.remove(digest("a").hex(), &none, true), Err(ImageError::HasChildren { .. }));
         assert!(!images.is_dangling(&digest("b")));
         assert_eq!(remove(&mut images.clone(), "web:1", &none, false).unwrap(), "-web:1 c b", "the base has a name");
         assert_eq!(remove(&mut images, "base:1", &none, false).unwrap(), "-base:1");

@@ -241,6 +241,8 @@ fn overlap(new: &NetworkSpec, old: &NetworkSpec) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::super::spec::tests::network;
     use super::*;
 
@@ -259,7 +261,7 @@ mod tests {
             assert!(n < 253 || table.free(&id(n - 253), "a").is_some());
             table.lease(&id(n), &spec, &[]).unwrap();
         }
-        assert!(matches!(table.lease(&id(0), &spec, &[]), Err(NetworkError::Exhausted { .. })));
+        assert_matches!(table.lease(&id(0), &spec, &[]), Err(NetworkError::Exhausted { .. }));
     }
 
     #[test]

@@ -153,6 +153,7 @@ pub(super) fn pinned_or_own<'a>(images: &ImageStore, reference: &'a str) -> &'a 
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::assert_matches;
     use std::sync::Arc;
 
     use skep_proto::model::{NodeId, PortConfig, Protocol, PublishMode, ServiceId, TaskId};
@@ -263,7 +264,7 @@ pub(crate) mod tests {
         let mut order = order();
         Arc::make_mut(&mut order.template).spec.container.hostname = "{{.Node.Hostname}}-web".into();
         assert!(spec(&order, &"n".repeat(60)).is_ok());
-        assert!(matches!(spec(&order, &"n".repeat(61)), Err(SpecError::Hostname { .. })));
+        assert_matches!(spec(&order, &"n".repeat(61)), Err(SpecError::Hostname { .. }));
     }
 
     #[test]

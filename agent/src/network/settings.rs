@@ -201,6 +201,8 @@ fn ipv6_addresses(peer: Option<&pb::NetworkPeer>) -> Vec<Ipv6Addr> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use skep_proto::pb::network_change::Change;
     use skep_proto::pb::object_spec::Content;
 
@@ -242,13 +244,13 @@ mod tests {
         let (mut view, mut given, local) = (NetworkView::default(), GivenSettings::default(), LocalTasks::new());
         given.catch_up(&mut view, &local);
         receive(&mut view, Change::Network(network));
-        assert!(matches!(given.catch_up(&mut view, &local)[..], [TrafficSetting::Network(..)]));
+        assert_matches!(given.catch_up(&mut view, &local)[..], [TrafficSetting::Network(..)]);
         given.failed.insert(NETWORK);
-        assert!(matches!(given.catch_up(&mut view, &local)[..], [TrafficSetting::Network(..)]));
+        assert_matches!(given.catch_up(&mut view, &local)[..], [TrafficSetting::Network(..)]);
         assert!(given.catch_up(&mut view, &local).is_empty());
         given.failed.insert(NETWORK);
         receive(&mut view, Change::NetworkLeft(NETWORK.to_bytes()));
-        assert!(matches!(given.catch_up(&mut view, &local)[..], [TrafficSetting::NetworkLeft(_)]));
+        assert_matches!(given.catch_up(&mut view, &local)[..], [TrafficSetting::NetworkLeft(_)]);
         assert!(given.failed.is_empty());
     }
 }

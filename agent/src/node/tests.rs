@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 fn welcome() -> FromManager {
@@ -17,7 +19,7 @@ fn node_resends_a_description_that_changed_during_the_handshake() {
     let (now, managers) = (Moment(0), vec!["a:1".to_owned()]);
     let mut machine = NodeMachine::new(NodeId::new(1), String::new(), managers, Seed::new(1), now);
     machine.set_description(description("old"));
-    assert!(matches!(machine.tick(now).as_slice(), [NodeEffect::Connect(..)]));
+    assert_matches!(machine.tick(now).as_slice(), [NodeEffect::Connect(..)]);
     assert!(machine.set_description(description("new")).is_empty());
     assert!(sends_description(&machine.receive(now, welcome())));
     assert!(!sends_description(&machine.set_description(description("new"))));
@@ -106,11 +108,8 @@ fn agent_starts_no_new_work_during_shutdown() {
     let now = Moment(0);
     let mut machine = NodeMachine::new(NodeId::new(1), String::new(), Vec::new(), Seed::new(1), now);
     let unclaimed = vec![(TaskId::new(1), Recovered::Created)];
-    assert!(matches!(machine.restore(now, TaskList::default(), unclaimed).as_slice(), [NodeEffect::Stop(..)]));
-    assert!(matches!(
-        machine.stop(now).as_slice(),
-        [NodeEffect::Send(ToManager::Goodbye(_)), NodeEffect::FinishStream]
-    ));
+    assert_matches!(machine.restore(now, TaskList::default(), unclaimed).as_slice(), [NodeEffect::Stop(..)]);
+    assert_matches!(machine.stop(now).as_slice(), [NodeEffect::Send(ToManager::Goodbye(_)), NodeEffect::FinishStream]);
     assert!(machine.step(now, TaskId::new(1), TaskInput::Stopped(Ok(None))).is_empty());
     assert!(!machine.has_ended(now, false));
     assert!(machine.has_ended(now, true));

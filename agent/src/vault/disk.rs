@@ -226,6 +226,8 @@ const _: () = assert!(NONCE_LEN < KEY_LEN);
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn key(number: u8) -> UnlockKey {
@@ -254,10 +256,7 @@ mod tests {
         let before = fs::read(dir.path().join("lock.json")).unwrap();
         let wrong = again.unlock(&key(1)).unwrap_err().to_string();
         assert!(wrong.contains(&key(2).id().to_string()) && wrong.contains(&key(1).id().to_string()), "{wrong}");
-        assert!(matches!(
-            again.apply_lock(&first.with_key(None).with_key(Some(key(9)))),
-            Err(VaultError::Locked { .. })
-        ));
+        assert_matches!(again.apply_lock(&first.with_key(None).with_key(Some(key(9)))), Err(VaultError::Locked { .. }));
         assert_eq!(fs::read(dir.path().join("lock.json")).unwrap(), before);
         again.unlock(&key(2)).unwrap();
         assert_eq!((again.node_key(), again.required_key()), (Some(node_key), None));
@@ -276,7 +275,7 @@ mod tests {
         vault.apply_lock(&second).unwrap();
         let again = opened(dir.path());
         assert_eq!((again.unlock_key_id(), again.version()), (None, 3));
-        assert!(matches!(again.unlock(&key(2)), Err(VaultError::NotLocked)));
+        assert_matches!(again.unlock(&key(2)), Err(VaultError::NotLocked));
         again.remove().unwrap();
         again.remove().unwrap();
         assert_eq!(opened(dir.path()).version(), 0);

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use skep_proto::model::{ContainerSpec, DesiredState, Mount, PortConfig, Protocol, ServiceId, TaskSpec};
 
 use super::*;
@@ -149,9 +151,7 @@ fn new_task_is_written_to_disk_before_it_is_reported() {
     let mut worker = Worker::new(NODE);
     let effects = worker.receive(NOW, page(1, &[task(1, 1)], true));
     assert_eq!(effects[..2], [WorkerEffect::Persist(true), WorkerEffect::Report(TaskId::new(1), true)]);
-    assert!(
-        matches!(&effects[2], WorkerEffect::Prepare(order) if order.node == NODE && order.template.spec_version == 1)
-    );
+    assert_matches!(&effects[2], WorkerEffect::Prepare(order) if order.node == NODE && order.template.spec_version == 1);
 }
 
 #[test]
@@ -357,6 +357,6 @@ fn failed_preparation_of_a_task_is_retried_after_a_delay() {
     worker.step(NOW, TaskId::new(1), TaskInput::Prepared(Err(fault)));
     let at = worker.wake_at().unwrap();
     assert_eq!(worker.tick(NOW), []);
-    assert!(matches!(worker.tick(at)[..], [WorkerEffect::Prepare(_)]));
+    assert_matches!(worker.tick(at)[..], [WorkerEffect::Prepare(_)]);
     assert_eq!(worker.wake_at(), None);
 }

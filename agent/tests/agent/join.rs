@@ -2,6 +2,7 @@
 //! authority.
 #![expect(clippy::disallowed_methods, reason = "driver: serves the authority")]
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -218,7 +219,7 @@ async fn autolock_encrypts_the_keys_of_managers_but_not_of_workers() {
     assert_eq!(disk::load(&vault).unwrap(), Some(manager.clone()));
     let locked = Vault::at(dir.path());
     locked.read().unwrap();
-    assert!(matches!(disk::load(&locked), Err(IdentityError::Sealed { .. })));
+    assert_matches!(disk::load(&locked), Err(IdentityError::Sealed { .. }));
     let public = Identity { key: String::new(), ..manager.clone() };
     assert_eq!(disk::load_public(&locked).unwrap(), Some(public));
     locked.unlock(&key).unwrap();

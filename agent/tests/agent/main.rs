@@ -5,6 +5,7 @@
 mod fake;
 mod join;
 
+use std::assert_matches;
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -128,7 +129,7 @@ async fn agent_describes_the_node_before_sending_heartbeats() {
     let description = session.welcome_with_heartbeat(&[], 200).await.description.unwrap();
     assert_eq!((description.hostname.as_str(), description.engine_labels["a"].as_str()), ("here", "b"));
     for _ in 0..3 {
-        assert!(matches!(session.receive().await, Some(FromAgent::Heartbeat(_))));
+        assert_matches!(session.receive().await, Some(FromAgent::Heartbeat(_)));
     }
     agent.shutdown(false).await.unwrap();
 }

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::time::Duration;
 
 use skep_proto::model::{
@@ -71,7 +72,7 @@ fn restart_window_must_be_long_enough_for_all_restart_attempts() {
             ..RestartPolicy::default()
         })
     };
-    assert!(matches!(check(5_000, Some(3), 15_000), Err(Invalid::RestartWindow { least_ms: 15_000, .. })));
+    assert_matches!(check(5_000, Some(3), 15_000), Err(Invalid::RestartWindow { least_ms: 15_000, .. }));
     assert_eq!(check(5_000, Some(3), 15_001), Ok(()));
     assert_eq!(check(0, Some(3), 1), Ok(()));
     assert_eq!(check(5_000, None, 1), Ok(()));
@@ -159,7 +160,7 @@ fn spec_with_too_much_text_is_refused() {
         assert!(matches!(result, Err(Invalid::TooMany { .. })), "{number}: {result:?}");
     }
     let empty = with(|spec| spec.task.container.args = vec![String::new(); SERVICE_TEXT_BYTES_MAX]);
-    assert!(matches!(empty, Err(Invalid::TooMany { .. })));
+    assert_matches!(empty, Err(Invalid::TooMany { .. }));
 }
 
 #[test]
@@ -186,7 +187,7 @@ fn node_labels_with_too_much_text_are_refused() {
 fn spec_with_too_many_restart_attempts_is_refused() {
     let attempts = |max_attempts| with(|spec| spec.task.restart.max_attempts = max_attempts);
     assert_eq!((attempts(None), attempts(Some(10_000))), (Ok(()), Ok(())));
-    assert!(matches!(attempts(Some(10_001)), Err(Invalid::Number { .. })));
+    assert_matches!(attempts(Some(10_001)), Err(Invalid::Number { .. }));
 }
 
 #[test]
@@ -255,7 +256,7 @@ fn environment_that_is_too_large_after_expansion_is_refused() {
         spec.labels = [("big".to_owned(), "x".repeat(100_000))].into();
         spec.task.container.env = (0..6).map(|n| format!("V{n}={{{{.Service.Labels.big}}}}")).collect();
     });
-    assert!(matches!(grown, Err(Invalid::TooMany { .. })), "{grown:?}");
+    assert_matches!(grown, Err(Invalid::TooMany { .. }));
 }
 
 #[test]

@@ -237,6 +237,8 @@ fn fill(from: &mut impl Read, buffer: &mut [u8]) -> Result<usize, BackupFileErro
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::super::key::{Secret, derive};
     use super::*;
 
@@ -318,6 +320,6 @@ mod tests {
         let mut swapped = bytes.clone();
         swapped[first..second].copy_from_slice(&bytes[second..second + frame]);
         swapped[second..second + frame].copy_from_slice(&bytes[first..second]);
-        assert!(matches!(read(&swapped, SECRET), Err(BackupFileError::Damaged(_))));
+        assert_matches!(read(&swapped, SECRET), Err(BackupFileError::Damaged(_)));
     }
 }

@@ -206,6 +206,8 @@ fn append(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -240,6 +242,6 @@ mod tests {
         let empty = fingerprint();
         fs::write(dir.path().join(FINDER_FILE), "view").unwrap();
         assert_eq!(fingerprint(), empty);
-        assert!(matches!(local_files(dir.path().to_str().unwrap()), LocalFiles::EmptyFolder));
+        assert_matches!(local_files(dir.path().to_str().unwrap()), LocalFiles::EmptyFolder);
     }
 }

@@ -1,5 +1,7 @@
 //! Forwarded headers, lists of addresses, basic auth and forward auth.
 
+use std::assert_matches;
+
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::future::join_all;
 use skep_edge::{AccessRules, AuthService, EdgeError, SecretText};
@@ -126,7 +128,7 @@ async fn route_with_invalid_access_rules_is_closed_and_reported() {
     let (mut node, _program) = TestNode::with(|it| it.routes.push(route("list.test", ""))).await;
     node.config.routes[0].basic_auth = Some(SecretText("ada:plain".into()));
     node.config.routes[1].allow = vec!["office".into()];
-    assert!(matches!(node.problems().await[..], [EdgeError::Route { .. }, EdgeError::Route { .. }]));
+    assert_matches!(node.problems().await[..], [EdgeError::Route { .. }, EdgeError::Route { .. }]);
     assert_eq!(log_in(&node, "ada:plain").await, 503);
     assert_eq!(node.get("list.test/", &[]).await.status(), 503);
 }

@@ -1,5 +1,6 @@
 //! The certificates of sites, the answers to challenges, and the TLS between edges.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use rustls::pki_types::pem::PemObject;
@@ -36,7 +37,7 @@ async fn new_certificate_cuts_no_connection() {
 async fn certificate_with_another_key_is_reported_and_the_old_one_stays() {
     let mut node = TestNode::start(&[]).await;
     node.config.certificates.insert(HOST.into(), PemIdentity { key: PEER.key.clone(), ..identity(HOST) });
-    assert!(matches!(node.problems().await[..], [EdgeError::Certificate { .. }]));
+    assert_matches!(node.problems().await[..], [EdgeError::Certificate { .. }]);
     node.tls(HOST, &SITE).await.unwrap();
 }
 

@@ -88,6 +88,8 @@ impl<T: Clone> ContainerIndex<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -109,7 +111,7 @@ mod tests {
         {
             assert_eq!(index.find(reference).unwrap(), expected, "{reference}");
         }
-        assert!(matches!(index.find("ab"), Err(ContainerError::Ambiguous { .. })));
+        assert_matches!(index.find("ab"), Err(ContainerError::Ambiguous { .. }));
         for reference in ["", "/", "x", "abc12", "/abc1"] {
             assert!(matches!(index.find(reference), Err(ContainerError::NotFound { .. })), "{reference}");
         }
@@ -128,7 +130,7 @@ mod tests {
     #[test]
     fn two_containers_cannot_have_the_same_name() {
         let mut index = index();
-        assert!(matches!(index.reserve_name("web", "f0"), Err(ContainerError::NameInUse { id, .. }) if id == "abc1"));
+        assert_matches!(index.reserve_name("web", "f0"), Err(ContainerError::NameInUse { id, .. }) if id == "abc1");
         index.release_name("web", "f0");
         assert!(index.find("web").is_ok(), "another container cannot release the name");
         index.remove("abc1");

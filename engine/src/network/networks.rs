@@ -208,6 +208,7 @@ fn find<'a>(all: &'a mut BTreeMap<String, LocalNetwork>, text: &str) -> Result<&
 
 #[cfg(test)]
 pub(super) mod tests {
+    use std::assert_matches;
     use std::collections::BTreeSet;
 
     use skep_network::NetworkConfig;
@@ -263,7 +264,7 @@ pub(super) mod tests {
         let (networks, _) = open(dir.path());
         let (a, b) = (networks.create(named("net-a")).unwrap(), networks.create(named("net-b")).unwrap());
         assert_ne!(a.spec.ipv4, b.spec.ipv4);
-        assert!(matches!(networks.create(named("net-a")), Err(NetworksError::NameInUse { .. })));
+        assert_matches!(networks.create(named("net-a")), Err(NetworksError::NameInUse { .. }));
         networks.remove(&b.spec.id[..20]).unwrap();
         std::fs::write(dir.path().join("networks/damaged.json"), "{").unwrap();
         let (networks, host) = open(dir.path());
@@ -278,7 +279,7 @@ pub(super) mod tests {
         networks.create(named("net-a")).unwrap();
         networks.resolve("net-a", Some("c1")).unwrap();
         networks.release("c1", Some("net-b"));
-        assert!(matches!(networks.remove("net-a"), Err(NetworksError::InUse { .. })));
+        assert_matches!(networks.remove("net-a"), Err(NetworksError::InUse { .. }));
         networks.release("c1", None);
         networks.remove("net-a").unwrap();
         assert!(host.0.lock().is_empty() && networks.get("net-a").is_err());
@@ -290,7 +291,7 @@ pub(super) mod tests {
         let (networks, _) = open(dir.path());
         let id = networks.create(named("net-a")).unwrap().spec.id;
         assert_eq!(networks.resolve(&id, None).unwrap().name, "net-a");
-        assert!(matches!(networks.resolve(&id[..2], None), Err(NetworksError::NotFound { .. })));
+        assert_matches!(networks.resolve(&id[..2], None), Err(NetworksError::NotFound { .. }));
     }
 
     #[test]
@@ -298,7 +299,7 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (networks, host) = open(dir.path());
         std::fs::write(dir.path().join("networks"), "").unwrap();
-        assert!(matches!(networks.create(named("net-a")), Err(NetworksError::File { .. })));
+        assert_matches!(networks.create(named("net-a")), Err(NetworksError::File { .. }));
         assert!(host.0.lock().is_empty() && networks.list().is_empty());
     }
 }

@@ -219,6 +219,8 @@ impl UsedAddresses<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn request(subnets: &[&str], options: &[(&str, &str)]) -> NewNetwork {
@@ -257,7 +259,7 @@ mod tests {
     fn exhausted_address_pool_is_reported() {
         let routes = ["172.16.0.0/12".parse().unwrap(), "192.168.0.0/16".parse().unwrap()];
         let result = plan(request(&[], &[]), "0".into(), &UsedAddresses { routes: &routes, ..Default::default() }, &[]);
-        assert!(matches!(result, Err(NetworksError::PoolExhausted)));
+        assert_matches!(result, Err(NetworksError::PoolExhausted));
     }
 
     #[test]

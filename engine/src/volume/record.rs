@@ -150,6 +150,8 @@ pub(super) fn check(request: &NewVolume) -> Result<(), VolumeError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn request(name: &str, options: &[(&str, &str)]) -> NewVolume {
@@ -166,7 +168,7 @@ mod tests {
             assert!(matches!(check(&request(name, &[])), Err(VolumeError::InvalidName { .. })), "{name:?}");
         }
         let other_driver = NewVolume { driver: "nope".to_owned(), ..request("ab", &[]) };
-        assert!(matches!(check(&other_driver), Err(VolumeError::NoDriver { .. })));
+        assert_matches!(check(&other_driver), Err(VolumeError::NoDriver { .. }));
     }
 
     #[test]

@@ -163,6 +163,7 @@ impl ManifestSearch {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
@@ -248,10 +249,10 @@ mod tests {
         let empty: Vec<Digest> = (0..100).map(|number| documents.add(&json!({"manifests": [], "x": number}))).collect();
         let entries: Vec<Value> = empty.iter().map(|digest| json!({"digest": digest, "size": 1})).collect();
         let index = documents.add(&json!({"manifests": entries}));
-        assert!(matches!(documents.search(&index, "linux/amd64"), Err(SearchError::TooManyDocuments)));
+        assert_matches!(documents.search(&index, "linux/amd64"), Err(SearchError::TooManyDocuments));
         let same = json!({"digest": empty[0], "size": 1});
         let index = documents.add(&json!({"manifests": vec![same; 1_000]}));
-        assert!(matches!(documents.search(&index, "linux/amd64"), Err(SearchError::NotAnImage)));
+        assert_matches!(documents.search(&index, "linux/amd64"), Err(SearchError::NotAnImage));
     }
 
     #[test]
@@ -259,14 +260,14 @@ mod tests {
         let mut documents = Documents::default();
         let other = documents
             .add(&json!({"config": {"digest": Digest::of(b""), "mediaType": "application/vnd.x"}, "layers": []}));
-        assert!(matches!(documents.search(&other, "linux/amd64"), Err(SearchError::NotAnImage)));
+        assert_matches!(documents.search(&other, "linux/amd64"), Err(SearchError::NotAnImage));
         let old = documents.add(&json!({"schemaVersion": 1, "fsLayers": []}));
-        assert!(matches!(documents.search(&old, "linux/amd64"), Err(SearchError::OldFormat)));
+        assert_matches!(documents.search(&old, "linux/amd64"), Err(SearchError::OldFormat));
         let both = documents.add(&json!({"manifests": [], "layers": []}));
-        assert!(matches!(documents.search(&both, "linux/amd64"), Err(SearchError::Ambiguous)));
+        assert_matches!(documents.search(&both, "linux/amd64"), Err(SearchError::Ambiguous));
         let attested = json!({"digest": old, "size": 1, "annotations": {ATTESTATION.0: ATTESTATION.1}});
         let index = documents.add(&json!({"manifests": [attested]}));
-        assert!(matches!(documents.search(&index, "linux/amd64"), Err(SearchError::NotAnImage)));
+        assert_matches!(documents.search(&index, "linux/amd64"), Err(SearchError::NotAnImage));
     }
 
     proptest! {

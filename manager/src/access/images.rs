@@ -100,6 +100,8 @@ impl CopyLimits {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use skep_proto::model::login::RegistryLogin;
     use skep_proto::model::{DesiredState, Mode, NodeState, Slot, TaskState};
 
@@ -161,7 +163,7 @@ mod tests {
             RegistryLogin { registry, username, password: "old".to_owned().into(), identity_token: Default::default() };
         let service = world.state.task(first).unwrap().service;
         world.apply(vec![Change::SetRegistryLogin { service, login: Box::new(login) }]);
-        assert!(matches!(holders(&world)[..], [holder] if holder != 1));
+        assert_matches!(holders(&world)[..], [holder] if holder != 1);
         world.report(second, TaskState::Running);
         assert_eq!(holders(&world), [0; 0], "two nodes run it");
     }

@@ -196,6 +196,8 @@ pub(super) fn order(one_off: &OneOff, request: pb::OneOffRequest) -> pb::OneOffO
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use skep_proto::model::{DataKind, Mount, ServiceId};
 
     use super::*;
@@ -223,9 +225,9 @@ mod tests {
     fn command_runs_at_the_data_or_nowhere() {
         let (mut world, service) = world();
         assert_eq!(node_for(&world, service, "", "ls"), Ok(node_id(2)));
-        assert!(matches!(node_for(&world, service, "n1", "ls"), Err(OneOffError::NoData { .. })));
+        assert_matches!(node_for(&world, service, "n1", "ls"), Err(OneOffError::NoData { .. }));
         world.set_availability(2, Availability::Drain);
-        assert!(matches!(node_for(&world, service, "", "ls"), Err(OneOffError::NoData { .. })));
+        assert_matches!(node_for(&world, service, "", "ls"), Err(OneOffError::NoData { .. }));
     }
 
     #[test]
@@ -238,7 +240,7 @@ mod tests {
         world.apply(vec![Change::SetNodeStatus { node: id, status, description: Some(Box::new(description)) }]);
         assert_eq!(node_for(&world, service, "", "ls"), Ok(node_id(3)));
         world.set_availability(3, Availability::Drain);
-        assert!(matches!(node_for(&world, service, "", "ls"), Err(OneOffError::NoData { .. })));
+        assert_matches!(node_for(&world, service, "", "ls"), Err(OneOffError::NoData { .. }));
     }
 
     #[test]

@@ -141,6 +141,8 @@ pub fn target(state: &State, word: &str) -> Result<TaskId, AccessError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use skep_proto::model::{DesiredState, FileContent, FileReference, ObjectContent, ObjectId, ObjectSpec};
 
     use super::*;
@@ -197,8 +199,8 @@ mod tests {
         {
             assert_eq!(target(&world.state, &word), Ok(task.id), "{word}");
         }
-        assert!(matches!(target(&world.state, &format!("{name}.2")), Err(AccessError::NoContainer { .. })));
-        assert!(matches!(target(&world.state, "other.1"), Err(AccessError::NoTask { .. })));
+        assert_matches!(target(&world.state, &format!("{name}.2")), Err(AccessError::NoContainer { .. }));
+        assert_matches!(target(&world.state, "other.1"), Err(AccessError::NoTask { .. }));
     }
 
     #[test]
@@ -207,7 +209,7 @@ mod tests {
         let name = world.service(task.service).spec.name.to_string();
         assert_eq!(target(&world.state, &name), Ok(task.id));
         world.report(task.id, TaskState::Failed);
-        assert!(matches!(target(&world.state, &name), Err(AccessError::NoContainer { .. })));
+        assert_matches!(target(&world.state, &name), Err(AccessError::NoContainer { .. }));
     }
 
     #[test]

@@ -44,6 +44,8 @@ pub fn changes(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::fixture::{World, node_id};
 
@@ -64,7 +66,7 @@ mod tests {
         };
         assert_eq!(import(&world.state, 2, "key", "x").err(), Some(AccessError::NoPermit));
         assert_eq!(import(&world.state, 1, "other", "x").err(), Some(AccessError::NoPermit));
-        assert!(matches!(import(&world.state, 1, "key", ""), Err(AccessError::Secret(_))));
+        assert_matches!(import(&world.state, 1, "key", ""), Err(AccessError::Secret(_)));
 
         world.apply(import(&world.state, 1, "key", "x").unwrap());
         let secret = world.state.object_by_name(ObjectKind::Secret, "key").unwrap().clone();

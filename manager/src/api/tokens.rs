@@ -110,6 +110,8 @@ fn grant(token: String, role: NodeRole) -> Grant {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use skep_proto::model::grant::GRANTS_MAX;
     use skep_proto::model::{ClusterEpoch, ClusterId, ClusterSpec, GrantError, Meta, RootDigest};
 
@@ -176,18 +178,18 @@ mod tests {
 
     #[test]
     fn out_of_range_join_token_limits_are_refused() {
-        assert!(matches!(options(u64::MAX, 0), Err(ApiError::TokenLife)));
-        assert!(matches!(options(0, TOKEN_USES_MAX + 1), Err(ApiError::TokenUses { .. })));
+        assert_matches!(options(u64::MAX, 0), Err(ApiError::TokenLife));
+        assert_matches!(options(0, TOKEN_USES_MAX + 1), Err(ApiError::TokenUses { .. }));
         assert!(TokenOptions::new(&pb::TokenRequest::default()).is_err(), "the role is missing");
         let mut cluster = cluster();
         let unlimited = options(0, 0).unwrap().create(&mut cluster, TokenSecret::new(3), NOW);
-        assert!(matches!(unlimited, Err(ApiError::TokenUnlimited)));
+        assert_matches!(unlimited, Err(ApiError::TokenUnlimited));
         for secret in 0..GRANTS_MAX {
             let secret = TokenSecret::new(100 + u128::try_from(secret).unwrap());
             options(0, 1).unwrap().create(&mut cluster, secret, NOW).unwrap();
         }
         let full = options(0, 1).unwrap().create(&mut cluster, TokenSecret::new(3), NOW);
-        assert!(matches!(full, Err(ApiError::TooManyTokens { .. })));
+        assert_matches!(full, Err(ApiError::TooManyTokens { .. }));
         options(0, 1).unwrap().rotate(&mut cluster, TokenSecret::new(3), NOW).unwrap();
     }
 }

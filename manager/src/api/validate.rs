@@ -4,6 +4,8 @@ pub use skep_api::validate::{Invalid, hostnames, node, service};
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use skep_proto::model::{Constraint, ServiceSpec};
 
     use super::*;
@@ -18,7 +20,7 @@ mod tests {
         let check = |spec: &ServiceSpec| hostnames(spec, world.state.nodes().map(AsRef::as_ref));
         assert_eq!(check(&wanted), Ok(()));
         wanted.task.container.hostname = "{{.Node.Hostname}}-webs".into();
-        assert!(matches!(check(&wanted), Err(Invalid::HostnameOnNode { length: 65, .. })));
+        assert_matches!(check(&wanted), Err(Invalid::HostnameOnNode { length: 65, .. }));
         wanted.task.placement.constraints = vec![Constraint::new("node.hostname", false, &long)];
         assert_eq!(check(&wanted), Ok(()));
     }

@@ -161,6 +161,8 @@ pub(super) fn set_validity(params: &mut CertificateParams, life: Duration, now: 
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use rustls_pki_types::CertificateDer;
     use rustls_pki_types::pem::PemObject;
     use x509_parser::prelude::{FromDer, X509Certificate};
@@ -226,8 +228,8 @@ mod tests {
         let (certificate, key) = root();
         let root = Root { certificate: &certificate, key: &key, chain: "", life: ROOT_LIFE };
         let sign = |request: &str| sign_request(&root, request, subject(NodeRole::Worker), NOW);
-        assert!(matches!(sign("nonsense"), Err(CaError::Request(_))));
-        assert!(matches!(sign(&certificate), Err(CaError::Request(_))));
-        assert!(matches!(sign(&"x".repeat(SIGNING_REQUEST_BYTES_MAX + 1)), Err(CaError::RequestLength { .. })));
+        assert_matches!(sign("nonsense"), Err(CaError::Request(_)));
+        assert_matches!(sign(&certificate), Err(CaError::Request(_)));
+        assert_matches!(sign(&"x".repeat(SIGNING_REQUEST_BYTES_MAX + 1)), Err(CaError::RequestLength { .. }));
     }
 }

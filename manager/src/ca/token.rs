@@ -76,6 +76,7 @@ fn same_secret(given: &JoinToken, ours: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::time::Duration;
 
     use rcgen::KeyPair;
@@ -123,15 +124,15 @@ mod tests {
         let (cluster, digest) = cluster();
         assert_eq!(role_of(&cluster, &token(digest, 5)).unwrap(), NodeRole::Worker);
         assert_eq!(role_of(&cluster, &token(digest, 6)).unwrap(), NodeRole::Manager);
-        assert!(matches!(role_of(&cluster, &token(digest, 7)), Err(CaError::WrongSecret)));
+        assert_matches!(role_of(&cluster, &token(digest, 7)), Err(CaError::WrongSecret));
     }
 
     #[test]
     fn token_of_another_swarm_is_refused() {
         let (cluster, _) = cluster();
         let foreign = token(RootDigest::of_der(b"another root"), 5);
-        assert!(matches!(role_of(&cluster, &foreign), Err(CaError::OtherSwarm)));
-        assert!(matches!(role_of(&cluster, "SWMTKN-1-x"), Err(CaError::Token(TokenError::Shape))));
+        assert_matches!(role_of(&cluster, &foreign), Err(CaError::OtherSwarm));
+        assert_matches!(role_of(&cluster, "SWMTKN-1-x"), Err(CaError::Token(TokenError::Shape)));
     }
 
     #[test]
@@ -149,10 +150,10 @@ mod tests {
         assert_eq!(role_of(&cluster, &token(digest, 5)).unwrap(), NodeRole::Worker);
         assert_eq!(role_of(&cluster, &token(digest, 8)).unwrap(), NodeRole::Manager);
         let late = check_token(&cluster, &token(digest, 8), NOW + Duration::from_secs(1));
-        assert!(matches!(late, Err(CaError::Grant(GrantError::Expired { .. }))), "{late:?}");
+        assert_matches!(late, Err(CaError::Grant(GrantError::Expired { .. })));
         cluster.grants[0].used = 1;
         let spent = check_token(&cluster, &token(digest, 5), NOW);
-        assert!(matches!(spent, Err(CaError::Grant(GrantError::UsedUp { uses: 1, .. }))), "{spent:?}");
+        assert_matches!(spent, Err(CaError::Grant(GrantError::UsedUp { uses: 1, .. })));
         assert_eq!(role_of(&cluster, &token(digest, 6)).unwrap(), NodeRole::Manager, "this token has no limit");
         let again = return_use(&cluster, &token(digest, 5), NodeRole::Worker).unwrap();
         assert_eq!(role_of(&again, &token(digest, 5)).unwrap(), NodeRole::Worker);

@@ -64,6 +64,8 @@ pub fn redirect(state: &State, own: u64, leader: Option<u64>) -> pb::EndSession 
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use skep_proto::model::{ClusterId, KeyFingerprint, NodeRole};
 
     use super::*;
@@ -82,7 +84,7 @@ mod tests {
         assert_eq!(admit(caller(1, 1), true, &world.state), Ok(StreamAdmission::Served(node_id(1))));
         world.remove_node(1);
         let answer = admit(caller(1, 1), true, &world.state);
-        assert!(matches!(answer, Ok(StreamAdmission::Refused(_, end_session)) if end_session.removed));
+        assert_matches!(answer, Ok(StreamAdmission::Refused(_, end_session)) if end_session.removed);
         assert_eq!(admit(caller(1, 1), false, &world.state), Ok(StreamAdmission::Redirected));
     }
 

@@ -77,6 +77,8 @@ impl BackupReader {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::store::fixture::node;
 
@@ -123,6 +125,6 @@ mod tests {
         ] {
             assert_eq!(read(&parts).unwrap_err(), expected);
         }
-        assert!(matches!(read(&[header(), chunk(), chunk(), end(2)]), Err(BackupError::Object(_))));
+        assert_matches!(read(&[header(), chunk(), chunk(), end(2)]), Err(BackupError::Object(_)));
     }
 }

@@ -7,6 +7,8 @@ mod random_changes;
 pub(super) mod recorded_claims;
 pub(super) mod recorded_log;
 
+use std::assert_matches;
+
 use skep_proto::model::{
     Cluster, ClusterEpoch, ClusterId, ClusterSpec, DesiredState, Grant, GrantError, Meta, Mode, Moment, Node, NodeRole,
     NodeSpec, NodeState, PublishMode, ServiceSpec, Slot, Task, TaskState, TaskStatus, TokenText, UpdateState,
@@ -157,10 +159,10 @@ fn cluster(version: u64) -> Cluster {
 #[test]
 fn cluster_cannot_be_created_twice() {
     let mut store = TestStore::default();
-    assert!(matches!(store.apply_refused(vec![Change::PutCluster(Box::new(cluster(1)))]), Refusal::Cluster(_)));
+    assert_matches!(store.apply_refused(vec![Change::PutCluster(Box::new(cluster(1)))]), Refusal::Cluster(_));
     assert!(store.apply(vec![Change::PutCluster(Box::new(cluster(0)))]).cluster);
-    assert!(matches!(store.apply_refused(vec![Change::PutCluster(Box::new(cluster(0)))]), Refusal::Cluster(_)));
-    assert!(matches!(store.apply_refused(vec![Change::PutCluster(Box::new(cluster(1)))]), Refusal::Stale { .. }));
+    assert_matches!(store.apply_refused(vec![Change::PutCluster(Box::new(cluster(0)))]), Refusal::Cluster(_));
+    assert_matches!(store.apply_refused(vec![Change::PutCluster(Box::new(cluster(1)))]), Refusal::Stale { .. });
     store.apply(vec![Change::PutCluster(Box::new(cluster(2)))]);
     let meta = store.state.cluster().unwrap().meta;
     assert_eq!((meta.version, meta.created_at, meta.updated_at), (5, Moment(20), Moment(50)));
@@ -185,7 +187,7 @@ fn token_is_not_used_up_if_the_join_is_refused() {
     store.apply(vec![Change::PutCluster(Box::new(cluster))]);
     let join = |token: &str, id| vec![Change::UseToken(TokenText(token.into())), Change::PutNode(Box::new(node(id)))];
     store.apply(join("two", 1));
-    assert!(matches!(store.apply_refused(join("two", 1)), Refusal::Exists(_)));
+    assert_matches!(store.apply_refused(join("two", 1)), Refusal::Exists(_));
     assert_eq!(
         store.state.cluster().unwrap().grants[0].used,
         1,
@@ -199,7 +201,7 @@ fn token_is_not_used_up_if_the_join_is_refused() {
     store.apply(join("standing", 4));
     assert_eq!(store.state.cluster().unwrap().meta.version, version, "an unlimited token needs no write");
     assert_eq!(store.apply_refused(join("other", 5)), Refusal::NoToken);
-    assert!(matches!(store.apply_refused(join("timed", 5)), Refusal::Token(GrantError::Expired { .. })));
+    assert_matches!(store.apply_refused(join("timed", 5)), Refusal::Token(GrantError::Expired { .. }));
 }
 
 #[test]

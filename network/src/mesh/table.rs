@@ -222,6 +222,8 @@ pub(super) fn delete_connections(socket: &mut Socket, deletion: impl Fn(&[u8]) -
 #[cfg(test)]
 mod tests {
 
+    use std::assert_matches;
+
     use nix::sched::{CloneFlags, unshare};
 
     use super::*;
@@ -259,12 +261,12 @@ mod tests {
 
     #[test]
     fn deleted_nftables_table_is_restored() {
-        assert!(matches!(delete_from_outside(false), None | Some((true, 1))));
+        assert_matches!(delete_from_outside(false), None | Some((true, 1)));
     }
 
     #[test]
     fn other_programs_cannot_delete_a_protected_nftables_table() {
         // Kernels before 6.9 cannot protect the table.
-        assert!(matches!(delete_from_outside(true), None | Some((false, 0) | (true, 1))));
+        assert_matches!(delete_from_outside(true), None | Some((false, 0) | (true, 1)));
     }
 }

@@ -1,6 +1,7 @@
 //! Tests three kinds of published ports: ports on a single address of the machine, IPv6 ports, and
 //! SCTP ports.
 
+use std::assert_matches;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 
 use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto};
@@ -231,7 +232,7 @@ fn publishing_with_a_port_range_picks_the_first_free_port() {
     let _other_program = TcpListener::bind("0.0.0.0:8080").unwrap();
     let range = PublishedPort { last_choice: 8083, ..tcp(8080) };
     assert_eq!(network.publish(&a.id, a.lease, &[range, tcp(8081)]).unwrap(), [tcp(8082), tcp(8081)]);
-    assert!(matches!(network.publish(&b.id, b.lease, &[range, range]), Err(NetworkError::PortInUse { .. })));
+    assert_matches!(network.publish(&b.id, b.lease, &[range, range]), Err(NetworkError::PortInUse { .. }));
     assert_eq!(network.publish(&b.id, b.lease, &[range]).unwrap(), [tcp(8083)]);
     assert_eq!(call_tcp(LOCALHOST, 8083).as_deref(), Some("b"));
     network.remove_all().unwrap();

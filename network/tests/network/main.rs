@@ -12,6 +12,7 @@ mod networks;
 mod support;
 mod user_rules;
 
+use std::assert_matches;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::fd::AsFd;
 
@@ -173,7 +174,7 @@ fn port_used_by_a_host_process_cannot_be_published() {
     let a = Container::start(&network, "a");
     let other = TcpListener::bind("127.0.0.1:8081").unwrap();
     let error = network.publish(&a.id, a.lease, &[tcp(8080), tcp(8081)]).unwrap_err();
-    assert!(matches!(error, NetworkError::PortInUse { port: 8081, .. }));
+    assert_matches!(error, NetworkError::PortInUse { port: 8081, .. });
     assert!(error.to_string().starts_with("publish port 8081/tcp: a process of this machine already uses it"));
     drop(TcpListener::bind("0.0.0.0:8080").expect("no port is reserved"));
     drop(other);

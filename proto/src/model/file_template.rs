@@ -144,6 +144,8 @@ fn append(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::super::{NodeId, ServiceId, TaskId};
@@ -188,7 +190,7 @@ mod tests {
     fn template_error_does_not_reveal_the_file_content() {
         assert_eq!(expand("a\n{{ if hunter2 }}"), Err(FileTemplateError::Unsupported { line: 2 }));
         assert_eq!(expand("{{ .Task.Slot"), Err(FileTemplateError::Unclosed { line: 1 }));
-        assert!(matches!(expand("{{config \"key\"}}"), Err(FileTemplateError::NoFile { .. })));
+        assert_matches!(expand("{{config \"key\"}}"), Err(FileTemplateError::NoFile { .. }));
         assert_eq!(expand(&"{{config \"large\"}}".repeat(3)), Err(FileTemplateError::TooLarge));
     }
 

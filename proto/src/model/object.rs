@@ -351,6 +351,8 @@ pub enum ObjectError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn spec(name: &str, content: ObjectContent) -> ObjectSpec {
@@ -377,9 +379,9 @@ mod tests {
         let config = |bytes| spec("a", ObjectContent::Config(file(bytes))).check();
         let secret = |bytes| spec("a", ObjectContent::Secret(file(bytes))).check();
         assert!(config(1_024_000).is_ok() && secret(511_999).is_ok());
-        assert!(matches!(config(1_024_001), Err(ObjectError::TooLarge { max: 1_024_000, .. })));
-        assert!(matches!(secret(512_000), Err(ObjectError::TooLarge { max: 511_999, .. })));
-        assert!(matches!(secret(0), Err(ObjectError::Empty { .. })));
+        assert_matches!(config(1_024_001), Err(ObjectError::TooLarge { max: 1_024_000, .. }));
+        assert_matches!(secret(512_000), Err(ObjectError::TooLarge { max: 511_999, .. }));
+        assert_matches!(secret(0), Err(ObjectError::Empty { .. }));
     }
 
     #[test]

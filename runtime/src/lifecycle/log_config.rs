@@ -98,6 +98,8 @@ fn journal_fields(values: &TagValues<'_>, tag: &str) -> Vec<(String, String)> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::container::LogExtras;
 
@@ -123,7 +125,7 @@ mod tests {
         assert_eq!((found.server, found.facility), (SyslogServer::Udp(vec!["127.0.0.1:514".parse().unwrap()]), 16));
         assert_eq!(found.tag, "web");
         for (address, facility) in [("udp://127.0.0.1", "none"), ("ftp://127.0.0.1", "")] {
-            assert!(matches!(config(syslog(address, facility)), Err(RuntimeError::Log { .. })));
+            assert_matches!(config(syslog(address, facility)), Err(RuntimeError::Log { .. }));
         }
     }
 

@@ -209,6 +209,7 @@ fn set_below(file: &OwnedFd, attribute: (&str, &str), depth: usize) -> Result<()
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::os::unix::fs::symlink;
 
     use super::*;
@@ -231,7 +232,7 @@ mod tests {
         put(root, "etc/selinux/mine/contexts/lxc_contexts", "process = \"u:r:c_t:s0\"\nfile = \"u:o:f_t:s0\"\n");
         assert!(warning().unwrap().contains("container_runtime_exec_t"));
         put(root, "proc/self/attr/current", "u:r:container_runtime_t:s0\0");
-        assert!(matches!(detect_selinux(root), SelinuxSupport::Active(policy) if policy.process == "u:r:c_t:s0"));
+        assert_matches!(detect_selinux(root), SelinuxSupport::Active(policy) if policy.process == "u:r:c_t:s0");
         assert_eq!(warning(), None);
     }
 

@@ -147,6 +147,8 @@ fn groups(group: &str) -> impl Iterator<Item = GroupLine<'_>> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use proptest::prelude::*;
 
@@ -195,10 +197,10 @@ mod tests {
             assert!(matches!(ids_of(wanted), Err(UnknownUser::OutOfRange { .. })), "{wanted}");
         }
         let line = "evil:x:4294967295:0::/:/bin/sh\n";
-        assert!(matches!(resolve("evil", line, ""), Err(UnknownUser::OutOfRange { .. })));
+        assert_matches!(resolve("evil", line, ""), Err(UnknownUser::OutOfRange { .. }));
         let line = "evil:x:1:4294967295::/:/bin/sh\n";
-        assert!(matches!(resolve("evil", line, ""), Err(UnknownUser::OutOfRange { .. })));
-        assert!(matches!(resolve("7", "", "evil:x:4294967295:7\n"), Ok(UserIds { uid: 7, .. })));
+        assert_matches!(resolve("evil", line, ""), Err(UnknownUser::OutOfRange { .. }));
+        assert_matches!(resolve("7", "", "evil:x:4294967295:7\n"), Ok(UserIds { uid: 7, .. }));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Tests exec programs, which a user starts in a running container.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use skep_runtime::container::{ExecSpec, RunningExec, StreamSelection, TerminalSize};
@@ -101,9 +102,9 @@ fn failed_exec_gives_the_same_exit_code_as_in_a_shell() {
             assert_eq!((code, reason.as_str()), (expected, text));
         }
         let long = command(&["true", &"x".repeat(200_000)]);
-        assert!(matches!(runtime.exec(&id("a"), long, ALL).await, Err(RuntimeError::Execute { code: 126, .. })));
+        assert_matches!(runtime.exec(&id("a"), long, ALL).await, Err(RuntimeError::Execute { code: 126, .. }));
         let huge = command(&["true", &"x".repeat(scaled(9_000_000))]);
-        assert!(matches!(runtime.exec(&id("a"), huge, ALL).await, Err(RuntimeError::Execute { code: 126, .. })));
+        assert_matches!(runtime.exec(&id("a"), huge, ALL).await, Err(RuntimeError::Execute { code: 126, .. }));
     });
 }
 
@@ -381,11 +382,11 @@ fn exec_needs_a_running_container() {
         let runtime = env.open().await;
         runtime.create(id("a"), sleeping()).await.unwrap();
         let failed = async || runtime.exec(&id("a"), command(&["true"]), OUTPUT).await.unwrap_err();
-        assert!(matches!(failed().await, RuntimeError::WrongState { .. }));
+        assert_matches!(failed().await, RuntimeError::WrongState { .. });
         runtime.start(&id("a")).await.unwrap();
         runtime.signal(&id("a"), 9).await.unwrap();
         runtime.wait(&id("a")).await.unwrap();
-        assert!(matches!(failed().await, RuntimeError::WrongState { .. }));
+        assert_matches!(failed().await, RuntimeError::WrongState { .. });
     });
 }
 

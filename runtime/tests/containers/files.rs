@@ -1,6 +1,7 @@
 //! Tests how the daemon reads and writes the files of running containers. Some of these containers
 //! attack the daemon.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -80,7 +81,7 @@ fn daemon_sees_the_same_files_as_the_container() {
                       echo ready; while ! [ -e /memory/answer ]; do sleep 0.1; done; cat /memory/answer; echo done; sleep 1000";
         let files = start(&env, &runtime, mounting(script)).await;
         assert_eq!(read(&files, "/memory/f").unwrap()["f"], "1\n");
-        assert!(matches!(write(&files, "/ro", "f", ""), Err(FilesError::ReadOnly { what: "mount", .. })));
+        assert_matches!(write(&files, "/ro", "f", ""), Err(FilesError::ReadOnly { what: "mount", .. }));
         write(&files, "/", "ro/f", "").unwrap_err();
         write(&files, "/memory", "answer", "from the daemon\n").unwrap();
         printed(&runtime, "a", "from the daemon").await;
@@ -172,7 +173,7 @@ fn files_of_an_ended_container_stay_accessible() {
         let files = start(&env, &runtime, shell("echo 1 > /own; echo ready")).await;
         runtime.wait(&id("a")).await.unwrap();
         let gone = files.stat("/own").unwrap_err();
-        assert!(matches!(gone, FilesError::Root { .. }), "{gone:?}");
+        assert_matches!(gone, FilesError::Root { .. });
         let files = ContainerFiles { pid: None, ..files };
         let ended = || write(&files, "/", "new", "2");
         // The kernel removes the mounts of the container shortly after the container has ended.

@@ -1,5 +1,6 @@
 //! Tests the container lifecycle, from creation to removal.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use skep_runtime::logs::{LogQuery, Stream};
@@ -45,14 +46,14 @@ fn inspect_shows_the_current_state_of_the_container() {
         let info = runtime.start(&id("a")).await.unwrap();
         assert_eq!(info.status, ContainerStatus::Running);
         assert!(info.started_ms >= Some(info.created_ms) && info.pid.is_some());
-        assert!(matches!(runtime.start(&id("a")).await, Err(RuntimeError::WrongState { .. })));
+        assert_matches!(runtime.start(&id("a")).await, Err(RuntimeError::WrongState { .. }));
         runtime.signal(&id("a"), 9).await.unwrap();
         assert_eq!(runtime.wait(&id("a")).await.unwrap().code, 137);
         let info = runtime.inspect(&id("a")).unwrap();
         assert_eq!((info.status, info.pid), (ContainerStatus::Exited, None));
         runtime.remove(&id("a")).await.unwrap();
         assert!(runtime.list().is_empty());
-        assert!(matches!(runtime.wait(&id("a")).await, Err(RuntimeError::NotFound { .. })));
+        assert_matches!(runtime.wait(&id("a")).await, Err(RuntimeError::NotFound { .. }));
     });
 }
 
@@ -165,7 +166,7 @@ fn second_container_with_the_same_id_is_refused() {
         assert!(first.is_ok() != second.is_ok());
         runtime.remove(&id("a")).await.unwrap();
         let bad = skep_runtime::ContainerSpec { cap_add: vec!["FLY".to_owned()], ..spec(&["true"]) };
-        assert!(matches!(runtime.create(id("a"), bad).await, Err(RuntimeError::Capability { .. })));
+        assert_matches!(runtime.create(id("a"), bad).await, Err(RuntimeError::Capability { .. }));
         runtime.create(id("a"), spec(&["true"])).await.unwrap();
     });
 }

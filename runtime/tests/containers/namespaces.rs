@@ -1,5 +1,7 @@
 //! Tests containers that share namespaces with the machine or with other containers.
 
+use std::assert_matches;
+
 use skep_runtime::container::{NamespaceMode, Namespaces, NetworkMode};
 use skep_runtime::{ContainerSpec, RuntimeError};
 
@@ -200,7 +202,7 @@ fn container_can_have_the_hostname_of_the_machine() {
             ContainerSpec { hostname: Some("own".to_owned()), ..with_namespaces(host.clone(), "true") },
             ContainerSpec { domainname: "own".to_owned(), ..with_namespaces(host, "true") },
         ] {
-            assert!(matches!(runtime.create(id("b"), spec).await, Err(RuntimeError::Option(_))));
+            assert_matches!(runtime.create(id("b"), spec).await, Err(RuntimeError::Option(_)));
         }
     });
 }

@@ -1,5 +1,6 @@
 //! Tests that paused containers do not run, and can be resumed, stopped and removed.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -104,9 +105,9 @@ fn only_a_running_container_can_be_paused() {
         let refused = runtime.pause(&id("a")).await.unwrap_err();
         assert_eq!(refused.to_string(), "pause container a: it is Created");
         runtime.start(&id("a")).await.unwrap();
-        assert!(matches!(runtime.unpause(&id("a")).await, Err(RuntimeError::NotPaused { .. })));
+        assert_matches!(runtime.unpause(&id("a")).await, Err(RuntimeError::NotPaused { .. }));
         runtime.pause(&id("a")).await.unwrap();
-        assert!(matches!(runtime.pause(&id("a")).await, Err(RuntimeError::Paused { .. })));
+        assert_matches!(runtime.pause(&id("a")).await, Err(RuntimeError::Paused { .. }));
     });
 }
 

@@ -1,5 +1,7 @@
 //! Tests the options that give a container more or fewer privileges.
 
+use std::assert_matches;
+
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 use skep_runtime::cgroup::device_access::{all_rules, parse_rule};
 use skep_runtime::cgroup::{self, DeviceProgram};
@@ -295,7 +297,7 @@ fn invalid_options_are_refused() {
             assert!(matches!(error, RuntimeError::Option(_)), "{error}");
         }
         let removed = ContainerSpec { entrypoint: vec![String::new()], args: Vec::new(), ..plain() };
-        assert!(matches!(runtime.create(id("a"), removed).await, Err(RuntimeError::NoCommand { .. })));
+        assert_matches!(runtime.create(id("a"), removed).await, Err(RuntimeError::NoCommand { .. }));
         runtime.create(id("a"), plain()).await.unwrap();
     });
 }

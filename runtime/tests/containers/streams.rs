@@ -1,5 +1,6 @@
 //! Tests attached clients, terminals and log receivers.
 
+use std::assert_matches;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -345,8 +346,8 @@ fn client_cannot_attach_to_an_ended_container() {
     with_env(async |env| {
         let runtime = env.open().await;
         run(&runtime, "a", spec(&["true"])).await;
-        assert!(matches!(runtime.attach(&id("a"), ALL).await, Err(RuntimeError::WrongState { .. })));
-        assert!(matches!(runtime.attach(&id("b"), ALL).await, Err(RuntimeError::NotFound { .. })));
+        assert_matches!(runtime.attach(&id("a"), ALL).await, Err(RuntimeError::WrongState { .. }));
+        assert_matches!(runtime.attach(&id("b"), ALL).await, Err(RuntimeError::NotFound { .. }));
     });
 }
 
@@ -410,10 +411,10 @@ fn program_continues_if_the_syslog_server_does_not_answer() {
         let path = env.path().join("log.sock");
         let none = ContainerSpec { log: syslog(&path), ..spec(&["seq", "1", "3000"]) };
         let refusal = runtime.create(id("a"), none).await.unwrap_err();
-        assert!(matches!(
+        assert_matches!(
             refusal,
             RuntimeError::Log { source: skep_runtime::logs::LogOptionError::Unreachable { .. }, .. }
-        ));
+        );
         let server = UnixDatagram::bind(&path).unwrap();
         // This syslog server never reads. If the shim waited for it after each line, the test would
         // time out.
@@ -429,7 +430,7 @@ fn program_continues_if_the_syslog_server_does_not_answer() {
         let log =
             LogTarget::Syslog { address: "ftp://x".into(), facility: "".into(), format: "".into(), tag: "".into() };
         let error = runtime.create(id("c"), ContainerSpec { log, ..spec(&["true"]) }).await.unwrap_err();
-        assert!(matches!(error, RuntimeError::Log { .. }));
+        assert_matches!(error, RuntimeError::Log { .. });
     });
 }
 

@@ -285,6 +285,7 @@ fn helper_output(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
@@ -324,7 +325,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = CredentialStore::in_directory(directory.path());
         fs::write(store.path(), "{").unwrap();
-        assert!(matches!(store.store("reg.io", &password("one")), Err(CredentialError::Invalid { .. })));
+        assert_matches!(store.store("reg.io", &password("one")), Err(CredentialError::Invalid { .. }));
         assert_eq!(fs::read_to_string(store.path()).unwrap(), "{");
     }
 }

@@ -72,6 +72,8 @@ fn write(vault: &Vault, guard: &VaultGuard<'_>, key: &ListKey, sealed: bool) -> 
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use skep_proto::model::{Autolock, UnlockKey};
 
     use super::*;
@@ -89,7 +91,7 @@ mod tests {
         assert!(!content().windows(KEY_LEN).any(|part| part == key.as_slice()));
         assert_eq!(load_or_create(&vault, true).unwrap(), key);
         let locked = Vault::at(dir.path());
-        assert!(matches!(load_or_create(&locked, true), Err(VaultError::ListKey { .. })));
+        assert_matches!(load_or_create(&locked, true), Err(VaultError::ListKey { .. }));
         set_sealed(&vault, false).unwrap();
         assert_eq!(load_or_create(&locked, true).unwrap(), key);
     }

@@ -1,5 +1,6 @@
 //! Tests installations on a real disk, with a restart of the daemon before each attempt.
 
+use std::assert_matches;
 use std::fs;
 use std::path::PathBuf;
 
@@ -101,7 +102,7 @@ fn all_volumes_are_replaced_after_a_crash_at_any_rename() {
 #[test]
 fn obstacle_before_the_first_rename_leaves_all_volumes_as_they_are() {
     let disk = Disk::new();
-    assert!(matches!(disk.install("wal"), Installation::Failed(_)));
+    assert_matches!(disk.install("wal"), Installation::Failed(_));
     assert_eq!(NAMES.map(|name| disk.rows(name)), ["old", "old"]);
 }
 
@@ -122,9 +123,9 @@ fn failed_rename_of_the_second_volume_is_repeated() {
     let copies = disk.copies();
     let in_the_way = disk.path(RENAMES[2].1);
     fs::write(&in_the_way, "").unwrap();
-    assert!(matches!(install(&copies, |_| Ok(())), Installation::Blocked(_)));
+    assert_matches!(install(&copies, |_| Ok(())), Installation::Blocked(_));
     fs::remove_file(in_the_way).unwrap();
-    assert!(matches!(install(&copies, |_| Ok(())), Installation::Done(_)));
+    assert_matches!(install(&copies, |_| Ok(())), Installation::Done(_));
     assert_eq!(NAMES.map(|name| disk.rows(name)), ["new", "new"]);
 }
 
@@ -132,7 +133,7 @@ fn failed_rename_of_the_second_volume_is_repeated() {
 fn lost_second_copy_does_not_let_the_first_replace_its_volume() {
     let disk = Disk::new();
     fs::remove_dir_all(disk.path(".restoring/job-1")).unwrap();
-    assert!(matches!(disk.install(""), Installation::Failed(_)));
+    assert_matches!(disk.install(""), Installation::Failed(_));
     assert_eq!(NAMES.map(|name| disk.rows(name)), ["old", "old"]);
 }
 
@@ -149,7 +150,7 @@ fn copy_of_an_anonymous_volume_outranks_one_that_a_task_got_during_the_download(
     let later = labels.clone().into_iter().chain([(TURN.to_owned(), "5".to_owned())]).collect();
     volumes.create(NewVolume { name: "later".to_owned(), labels: later, ..NewVolume::default() }).unwrap();
 
-    assert!(matches!(install(&copies, |_| Ok(())), Installation::Done(_)));
+    assert_matches!(install(&copies, |_| Ok(())), Installation::Done(_));
     let names: Vec<String> = anonymous_volumes(&volumes, &labels).into_iter().map(|(_, it)| it.name).collect();
     assert_eq!(names, ["later", "job-0"]);
 }

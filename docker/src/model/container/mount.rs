@@ -252,6 +252,8 @@ pub(crate) fn created_sources(host: &HostConfig) -> Vec<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::super::create::tests::with_context;
     use super::*;
     use crate::request::parse_json;
@@ -298,7 +300,7 @@ mod tests {
         ]}}"#;
         let mounts = translate(text).unwrap();
         assert_eq!(mounts.others[0].access, MountAccess::ReadOnlyTop);
-        assert!(matches!(mounts.others[1].source, MountSource::Path { recursive: false, .. }));
+        assert_matches!(mounts.others[1].source, MountSource::Path { recursive: false, .. });
         assert_eq!(mounts.volumes[0].labels["a"], "b");
         let options = "size=4096,mode=700,exec,uid=1".to_owned();
         assert_eq!(mounts.others[2].source, MountSource::Tmpfs { options });

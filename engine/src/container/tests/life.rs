@@ -1,5 +1,6 @@
 //! Tests what users see of a container, from its creation to its removal.
 
+use std::assert_matches;
 use std::io::Read;
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ async fn failed_container_creation_leaves_nothing_behind() {
     assert_eq!((first.id.len(), first.state), (64, ContainerState::Created));
     let request = NewContainer { name: "/x1".into(), config: config("sleep"), ..NewContainer::default() };
     let error = containers.create(request).await.unwrap_err();
-    assert!(matches!(error, ContainerError::NameInUse { id, .. } if id == first.id));
+    assert_matches!(error, ContainerError::NameInUse { id, .. } if id == first.id);
     let same_id = NewContainer { id: Some(first.id), config: config("sleep"), ..NewContainer::default() };
     assert!(containers.create(same_id).await.is_err());
     assert_eq!(containers.list().len(), 1);
@@ -67,7 +68,7 @@ async fn container_with_a_missing_program_does_not_start() {
     let containers = bed.open().await;
     create(&containers, "x1", config("missing")).await;
     let error = containers.start("x1").await.unwrap_err();
-    assert!(matches!(error, ContainerError::Runtime(skep_runtime::RuntimeError::Execute { code: 127, .. })));
+    assert_matches!(error, ContainerError::Runtime(skep_runtime::RuntimeError::Execute { code: 127, .. }));
     let details = containers.get("x1").unwrap();
     assert_eq!((details.state, details.exit_code, details.error.as_str()), (ContainerState::Created, 127, "not found"));
     assert!(bed.world.state.lock().runs.is_empty());
@@ -180,15 +181,15 @@ async fn paused_container_can_be_stopped() {
     let containers = bed.open().await;
     run(&containers, "x1", config("sleep")).await;
     containers.pause("x1").await.unwrap();
-    assert!(matches!(containers.pause("x1").await, Err(ContainerError::Paused { .. })));
-    assert!(matches!(containers.start("x1").await, Err(ContainerError::Paused { .. })));
-    assert!(matches!(containers.attach("x1", OUTPUT).map(drop), Err(ContainerError::Paused { .. })));
+    assert_matches!(containers.pause("x1").await, Err(ContainerError::Paused { .. }));
+    assert_matches!(containers.start("x1").await, Err(ContainerError::Paused { .. }));
+    assert_matches!(containers.attach("x1", OUTPUT).map(drop), Err(ContainerError::Paused { .. }));
     assert!(containers.stop("x1", StopRequest::default()).await.unwrap());
-    assert!(matches!(containers.unpause("x1").await, Err(ContainerError::NotPaused { .. })));
+    assert_matches!(containers.unpause("x1").await, Err(ContainerError::NotPaused { .. }));
     containers.start("x1").await.unwrap();
     containers.pause("x1").await.unwrap();
     let error = containers.remove("x1", RemoveRequest::default()).await.unwrap_err();
-    assert!(matches!(error, ContainerError::MustStop { state: "paused", .. }));
+    assert_matches!(error, ContainerError::MustStop { state: "paused", .. });
     containers.remove("x1", FORCE).await.unwrap();
     assert!(bed.world.state.lock().runs.is_empty() && bed.files().is_empty());
 }
@@ -267,7 +268,7 @@ async fn renamed_container_keeps_its_new_name_after_a_reboot() {
     let containers = bed.open().await;
     create(&containers, "x1", config("sleep")).await;
     create(&containers, "x2", config("sleep")).await;
-    assert!(matches!(containers.rename("x1", "x2").await, Err(ContainerError::NameInUse { .. })));
+    assert_matches!(containers.rename("x1", "x2").await, Err(ContainerError::NameInUse { .. }));
     containers.rename("x1", "/x3").await.unwrap();
     let update = UpdateRequest { restart: Some(RestartPolicy::Always), ..UpdateRequest::default() };
     containers.update("x3", update).await.unwrap();
@@ -284,15 +285,15 @@ async fn exit_code_is_available_after_an_exec_finishes() {
     create(&containers, "x1", config("sleep")).await;
     let spec = ExecSpec { command: vec!["id".into()], ..ExecSpec::default() };
     let error = containers.create_exec("x1", spec.clone(), OUTPUT).unwrap_err();
-    assert!(matches!(error, ContainerError::NotRunning { .. }));
+    assert_matches!(error, ContainerError::NotRunning { .. });
     containers.start("x1").await.unwrap();
     assert!(containers.create_exec("x1", ExecSpec::default(), OUTPUT).is_err(), "there is no command");
     let id = containers.create_exec("x1", spec.clone(), OUTPUT).unwrap();
     bed.world.state.lock().exec_codes = vec![5];
     assert_eq!(containers.startable_exec(&id).unwrap().id, id);
     assert_eq!(text(containers.start_exec(&id, false, None).await.unwrap()), "checked");
-    assert!(matches!(containers.start_exec(&id, false, None).await, Err(ContainerError::ExecStarted { .. })));
-    assert!(matches!(containers.startable_exec(&id), Err(ContainerError::ExecStarted { .. })));
+    assert_matches!(containers.start_exec(&id, false, None).await, Err(ContainerError::ExecStarted { .. }));
+    assert_matches!(containers.startable_exec(&id), Err(ContainerError::ExecStarted { .. }));
     tokio::time::sleep(Duration::from_secs(1)).await;
     let exec = containers.exec(&id).unwrap();
     assert_eq!((exec.is_running, exec.exit_code, exec.attached), (false, Some(5), [false, true, false]));
@@ -300,7 +301,7 @@ async fn exit_code_is_available_after_an_exec_finishes() {
     containers.start_exec(&endless, true, None).await.unwrap();
     assert_eq!(containers.get("x1").unwrap().execs, [endless]);
     containers.remove("x1", FORCE).await.unwrap();
-    assert!(matches!(containers.exec(&id), Err(ContainerError::NoExec { .. })));
+    assert_matches!(containers.exec(&id), Err(ContainerError::NoExec { .. }));
 }
 
 #[tokio::test(start_paused = true)]

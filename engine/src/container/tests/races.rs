@@ -1,5 +1,6 @@
 //! Tests concurrent calls from several clients on the same container.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -53,7 +54,7 @@ async fn engine_shutdown_interrupts_a_slow_container_stop() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         containers.close().await;
     });
-    assert!(matches!(stopped, Err(ContainerError::Interrupted { .. })));
+    assert_matches!(stopped, Err(ContainerError::Interrupted { .. }));
     assert!(bed.world.is_running(&containers.get("x1").unwrap().id));
 }
 

@@ -173,6 +173,8 @@ fn check_name(name: &str) -> Result<(), VolumeError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::event::Events;
 
@@ -185,7 +187,7 @@ mod tests {
         fs::write(data.join("rows"), "1").unwrap();
         volumes.complete_restore("job", BTreeMap::new()).unwrap();
         volumes.install_restore("job", "db", "kept").unwrap();
-        assert!(matches!(volumes.prune_one("db"), Err(VolumeError::Bound { .. })));
+        assert_matches!(volumes.prune_one("db"), Err(VolumeError::Bound { .. }));
     }
 
     #[test]

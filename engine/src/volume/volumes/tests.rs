@@ -1,5 +1,6 @@
 //! Tests volumes on a real filesystem. The tests with mounts need root.
 
+use std::assert_matches;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::{fs, thread};
 
@@ -80,7 +81,7 @@ fn volumes_survive_a_daemon_restart() {
     assert_eq!(volumes.create(named("db")).unwrap(), created, "a second request returns the existing volume");
     assert_eq!(machine.open().list(), [created]);
     assert_eq!(machine.open().size_bytes("db").unwrap(), 7);
-    assert!(matches!(machine.open().get("other"), Err(VolumeError::NotFound { .. })));
+    assert_matches!(machine.open().get("other"), Err(VolumeError::NotFound { .. }));
     assert_eq!(machine.events(), ["create db"]);
 }
 
@@ -95,7 +96,7 @@ fn half_created_volume_is_removed_at_startup_only_if_empty() {
     let volumes = machine.open();
     assert!(volumes.list().is_empty() && !volumes_dir.join("empty").exists());
     volumes.create(named("empty")).unwrap();
-    assert!(matches!(volumes.create(named("full")), Err(VolumeError::Damaged { .. })));
+    assert_matches!(volumes.create(named("full")), Err(VolumeError::Damaged { .. }));
     assert!(volumes_dir.join("full/_data/files").exists());
 }
 
@@ -110,7 +111,7 @@ fn empty_volume_from_a_newer_skep_version_is_not_deleted() {
     assert!(newer.contains("\"version\": 2"));
     fs::write(&record, &newer).unwrap();
     assert!(machine.open().list().is_empty());
-    assert!(matches!(machine.open().create(named("db")), Err(VolumeError::Damaged { .. })));
+    assert_matches!(machine.open().create(named("db")), Err(VolumeError::Damaged { .. }));
     assert_eq!(fs::read_to_string(&record).unwrap(), newer);
 }
 
@@ -124,14 +125,14 @@ fn volume_in_use_cannot_be_removed() {
     volumes.reserve("db", "c2").unwrap();
     volumes.release("c1");
     let refused = volumes.remove("db", true);
-    assert!(matches!(refused, Err(VolumeError::InUse { users, .. }) if users == ["c2"]));
+    assert_matches!(refused, Err(VolumeError::InUse { users, .. }) if users == ["c2"]);
     assert!(path.exists());
     volumes.release("c2");
     volumes.remove("db", false).unwrap();
     assert!(!path.exists());
-    assert!(matches!(volumes.remove("db", false), Err(VolumeError::NotFound { .. })));
+    assert_matches!(volumes.remove("db", false), Err(VolumeError::NotFound { .. }));
     volumes.remove("db", true).unwrap();
-    assert!(matches!(volumes.reserve("db", "c1"), Err(VolumeError::NotFound { .. })));
+    assert_matches!(volumes.reserve("db", "c1"), Err(VolumeError::NotFound { .. }));
     assert_eq!(machine.events(), ["create db", "create other", "destroy db"]);
 }
 
@@ -145,7 +146,7 @@ fn prune_removes_only_unused_volumes() {
     volumes.create(named("named")).unwrap();
     volumes.reserve(&anonymous[1].name, "c").unwrap();
     assert_eq!(volumes.prune_one(&anonymous[0].name).unwrap(), 100);
-    assert!(matches!(volumes.prune_one(&anonymous[1].name), Err(VolumeError::InUse { .. })));
+    assert_matches!(volumes.prune_one(&anonymous[1].name), Err(VolumeError::InUse { .. }));
     volumes.prune_one(&anonymous[2].name).unwrap();
     volumes.prune_one("named").unwrap();
     assert_eq!(volumes.list().len(), 1);
@@ -176,13 +177,13 @@ fn volume_with_mount_options_is_mounted_while_in_use() {
     let machine = MachineAccess::new();
     let volumes = machine.open();
     volumes.create(tmpfs("memory")).unwrap();
-    assert!(matches!(volumes.create(with_options("memory", &[("type", "x")])), Err(VolumeError::Exists { .. })));
+    assert_matches!(volumes.create(with_options("memory", &[("type", "x")])), Err(VolumeError::Exists { .. }));
     assert_eq!(machine.mounts(), 0);
     let path = volumes.mount("memory", "c1").unwrap();
     assert_eq!(volumes.mount("memory", "c2").unwrap(), path);
     fs::write(path.join("shared"), "").unwrap();
     assert_eq!((machine.mounts(), fs::metadata(&path).unwrap().uid()), (1, 7));
-    assert!(matches!(volumes.remove("memory", false), Err(VolumeError::InUse { .. })));
+    assert_matches!(volumes.remove("memory", false), Err(VolumeError::InUse { .. }));
     volumes.unmount("c1");
     assert!(path.join("shared").exists());
     volumes.unmount("c2");
@@ -225,7 +226,7 @@ fn removing_a_bind_volume_keeps_its_source_directory() {
     let path = volumes.mount("bind", "c").unwrap();
     assert!(path.join("file").exists());
     assert_eq!(fs::write(path.join("new"), "").unwrap_err().kind(), std::io::ErrorKind::ReadOnlyFilesystem);
-    assert!(matches!(volumes.mount("missing", "c"), Err(VolumeError::Mount { .. })));
+    assert_matches!(volumes.mount("missing", "c"), Err(VolumeError::Mount { .. }));
     volumes.unmount("c");
     volumes.remove("bind", false).unwrap();
     assert!(source.join("file").exists() && machine.mounts() == 0);
@@ -245,7 +246,7 @@ fn volume_that_contains_a_mount_point_cannot_be_removed() {
     rustix::mount::mount_bind(&disk, &path).unwrap();
     let refused = volumes.remove("db", false);
     rustix::mount::unmount(&path, rustix::mount::UnmountFlags::empty()).unwrap();
-    assert!(matches!(refused, Err(VolumeError::Mounted { .. })));
+    assert_matches!(refused, Err(VolumeError::Mounted { .. }));
     assert!(disk.join("precious").exists());
     assert_eq!(volumes.list().len(), 1, "the volume still exists");
     volumes.remove("db", false).unwrap();

@@ -299,6 +299,8 @@ where
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use hyper_util::client::proxy::matcher::Matcher;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
@@ -357,6 +359,6 @@ mod tests {
     #[tokio::test]
     async fn connection_to_this_machine_does_not_use_the_proxy() {
         let refused = connect("http://192.0.2.1:1", RegistrySettings::default(), "http://localhost:1/").await;
-        assert!(matches!(refused, Err(RegistryConnectError::Tcp(_))), "{refused:?}");
+        assert_matches!(refused, Err(RegistryConnectError::Tcp(_)));
     }
 }

@@ -55,6 +55,8 @@ impl KnownAddresses {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -68,6 +70,6 @@ mod tests {
         assert_eq!(known.reuse_or("reg", slow).await.unwrap(), [address]);
         assert_eq!(known.reuse_or("reg", std::future::pending()).await.unwrap(), [address]);
         tokio::time::advance(REUSE_TIME * 2).await;
-        assert!(matches!(known.reuse_or("reg", std::future::pending()).await, Err(RegistryConnectError::LookupTime)));
+        assert_matches!(known.reuse_or("reg", std::future::pending()).await, Err(RegistryConnectError::LookupTime));
     }
 }

@@ -1,5 +1,6 @@
 //! Tests pulls from a fake registry into a real image store.
 
+use std::assert_matches;
 use std::fs;
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -195,7 +196,7 @@ async fn login_fails_if_the_registry_refuses_the_password() {
     let wrong = Credentials::Password { username: "me".to_owned(), password: "wrong".to_owned() };
     node.registries.log_in(&server, &password()).await.unwrap();
     let refused = node.registries.log_in(&server, &wrong).await;
-    assert!(matches!(refused, Err(RegistryError::BadCredentials { .. })), "{refused:?}");
+    assert_matches!(refused, Err(RegistryError::BadCredentials { .. }));
     let error = node.pull(&name).await.unwrap_err();
     assert!(error.is_not_found() && error.to_string() == format!("pull {name}:latest"), "{error}");
     node.pull_with(&name, password()).await.unwrap();

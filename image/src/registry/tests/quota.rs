@@ -1,5 +1,7 @@
 //! Tests that the client downloads no manifest without need, and prefers mirrors.
 
+use std::assert_matches;
+
 use super::*;
 
 #[tokio::test]
@@ -23,7 +25,7 @@ async fn image_that_is_up_to_date_needs_no_download() {
     assert_eq!((registry.downloads("/manifests/"), registry.downloads("/blobs/")), (2, 2));
 
     publish(2);
-    assert!(matches!(cause(&node.pull(&name).await.unwrap_err()), RegistryError::TooManyRequests { .. }));
+    assert_matches!(cause(&node.pull(&name).await.unwrap_err()), RegistryError::TooManyRequests { .. });
     assert!(node.pull(&name).await.unwrap().image.layers[0].join("file2").exists());
 }
 

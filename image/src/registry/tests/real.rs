@@ -1,5 +1,6 @@
 //! Tests with a real registry, Debian's `docker-registry`, and with `skopeo` as another client.
 
+use std::assert_matches;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -116,7 +117,7 @@ async fn real_registry_accepts_the_client_certificate() {
     settings.certificate_dirs = vec![made.path("")];
     let node = Node::with(settings);
     let refused = node.registries.log_in(&registry.address, &password()).await;
-    assert!(matches!(refused, Err(RegistryError::ClientCertificate { .. })), "{refused:?}");
+    assert_matches!(refused, Err(RegistryError::ClientCertificate { .. }));
     fs::create_dir(made.path(&registry.address)).unwrap();
     for curve in ["P-256", "P-521"] {
         made.bare(&format!("{}/client", registry.address), curve, "root");

@@ -1,5 +1,6 @@
 //! Tests the whole store with real files.
 
+use std::assert_matches;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
@@ -227,9 +228,7 @@ fn error_for_a_missing_layer_contains_the_path_of_the_layer() {
     let fixture = Fixture::new();
     let image = fixture.import(&Tar::new().file("a", b"a").finish(), "web").unwrap();
     fs::remove_dir_all(&image.layers[0]).unwrap();
-    assert!(
-        matches!(fixture.store.pin("web", "c"), Err(ImageError::MissingLayer { path, .. }) if path == image.layers[0])
-    );
+    assert_matches!(fixture.store.pin("web", "c"), Err(ImageError::MissingLayer { path, .. }) if path == image.layers[0]);
 }
 
 #[test]

@@ -149,12 +149,14 @@ fn joining_node(cluster: &Cluster, request: &pb::JoinRequest, id: NodeId, role: 
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
     fn join_attempt_id_with_a_wrong_length_is_refused() {
         assert_eq!(attempt_of(&[]).unwrap(), None);
         assert_eq!(attempt_of(&[7; 32]).unwrap(), Some(JoinAttempt::new([7; 32])));
-        assert!(matches!(attempt_of(&[7; 31]), Err(CaError::Attempt)));
+        assert_matches!(attempt_of(&[7; 31]), Err(CaError::Attempt));
     }
 }

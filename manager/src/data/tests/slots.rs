@@ -1,5 +1,7 @@
 //! Tests where slots start, why they wait, and the ways out.
 
+use std::assert_matches;
+
 use super::*;
 use crate::store::Transaction;
 
@@ -382,7 +384,7 @@ fn choice_holds_if_the_lost_node_returns_before_the_new_task_runs() {
     swarm.world.apply(changes);
     swarm.world.set_node_state(home, NodeState::Ready);
     swarm.settle();
-    assert!(matches!(swarm.copies(service)[..], [(node, _)] if node != home));
+    assert_matches!(swarm.copies(service)[..], [(node, _)] if node != home);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests of the network updates that are sent to nodes.
 
+use std::assert_matches;
+
 use skep_proto::model::{DesiredState, NodeState, PublishMode, TaskState};
 
 use super::*;
@@ -132,7 +134,7 @@ fn session_that_missed_many_changes_receives_the_whole_network_state() {
     }
     let pages = sent.update(node_id(1), &world.state);
     assert_eq!(pages.iter().map(|page| page.more).collect::<Vec<_>>(), [true, false]);
-    assert!(matches!(pages[0].changes[1].change, Some(Change::Network(_))));
+    assert_matches!(pages[0].changes[1].change, Some(Change::Network(_)));
     assert_eq!(pages.iter().map(|page| page.changes.len()).sum::<usize>(), 3_003);
 }
 

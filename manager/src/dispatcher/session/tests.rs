@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 use crate::fixture::{World, node_id, replicated};
 use skep_proto::model::Slot;
@@ -20,7 +22,7 @@ fn report(seq: u64, task: TaskId, state: TaskState) -> pb::AgentMessage {
 /// Opens the session of a node, and takes its `Welcome` message.
 fn open(world: &World, node: NodeId) -> SessionQueue {
     let mut session = SessionQueue::new(node, SessionId::new(1), &SessionSettings::default(), &world.state);
-    assert!(matches!(sent(&mut session)[..], [pb::ManagerMessage { message: Some(ToAgent::Welcome(_)) }]));
+    assert_matches!(sent(&mut session)[..], [pb::ManagerMessage { message: Some(ToAgent::Welcome(_)) }]);
     session
 }
 

@@ -1,6 +1,7 @@
 //! Tests Raft on a real disk: restarts, `kill -9`, snapshots and a full disk.
 #![expect(clippy::disallowed_methods, reason = "owns the clock, starts tasks and damages files")]
 
+use std::assert_matches;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command as Process, Stdio};
@@ -53,7 +54,7 @@ async fn acknowledged_writes_survive_a_restart() {
         let index = store.propose(with_node(round)).await.unwrap();
         assert!(index > last && store.read().node(node_id(round)).unwrap().meta.version == index);
         let refused = store.propose(with_node(round)).await;
-        assert!(matches!(refused, Err(ProposeError::Refused(_))), "{refused:?}");
+        assert_matches!(refused, Err(ProposeError::Refused(_)));
         last = raft.status().applied;
         raft.shutdown().await;
         assert_eq!(store.propose(with_node(99)).await, Err(ProposeError::NotLeader));
@@ -117,7 +118,7 @@ async fn oversized_proposal_is_refused() {
     let mut huge = node(1);
     huge.certificate = "x".repeat(33 << 20);
     let refused = store.propose(transaction(1, vec![Change::PutNode(Box::new(huge))])).await;
-    assert!(matches!(refused, Err(ProposeError::TooLarge { .. })), "{refused:?}");
+    assert_matches!(refused, Err(ProposeError::TooLarge { .. }));
     let mut large = node(1);
     large.certificate = "x".repeat(20 << 20);
     store.propose(transaction(1, vec![Change::PutNode(Box::new(large))])).await.unwrap();
@@ -159,7 +160,7 @@ async fn entries_after_a_snapshot_survive_a_restart() {
     let (store, proposals) = Store::new();
     let refused =
         Raft::start(temp.path(), StartMode::Resume, store, proposals, (RaftOptions::default(), None)).map(drop);
-    assert!(matches!(refused, Err(RaftError::Snapshot { .. })), "{refused:?}");
+    assert_matches!(refused, Err(RaftError::Snapshot { .. }));
 }
 
 /// Flips a bit in the newest snapshot. First checks that every snapshot file is complete and has an
@@ -275,7 +276,7 @@ async fn manager_with_a_full_disk_accepts_only_removals() {
     let mut big = node(2);
     big.certificate = "x".repeat(3 << 20);
     let refused = store.propose(transaction(1, vec![Change::PutNode(Box::new(big))])).await;
-    assert!(matches!(&refused, Err(ProposeError::ReadOnly(why)) if why.contains("No space left")), "{refused:?}");
+    assert_matches!(&refused, Err(ProposeError::ReadOnly(why)) if why.contains("No space left"));
     assert!(store.read().node(node_id(0)).is_some() && raft.leadership().borrow().is_leader, "reads go on");
     let remove = |number| Change::RemoveNode { node: node_id(number), if_version: version(&store, number) };
     // The member needs a moment to create its new log file.
@@ -285,7 +286,7 @@ async fn manager_with_a_full_disk_accepts_only_removals() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let refused = store.propose(with_node(3)).await;
-    assert!(matches!(&refused, Err(ProposeError::ReadOnly(why)) if why.contains("No space left")), "{refused:?}");
+    assert_matches!(&refused, Err(ProposeError::ReadOnly(why)) if why.contains("No space left"));
     assert!(raft.status().read_only.is_some_and(|why| why.contains("no new services")));
     raft.shutdown().await;
     let (store, raft) = start_raft(&dir).await;
@@ -320,7 +321,7 @@ async fn removal_succeeds_immediately_after_the_disk_fills_up() {
     }
     let removal = Change::RemoveNode { node: node_id(1), if_version: version(&store, 1) };
     store.propose(transaction(1, vec![removal])).await.unwrap();
-    assert!(matches!(store.propose(with_node(3)).await, Err(ProposeError::ReadOnly(_))));
+    assert_matches!(store.propose(with_node(3)).await, Err(ProposeError::ReadOnly(_)));
     raft.shutdown().await;
     let (store, raft) = start_raft(&dir).await;
     assert_eq!(store.read().nodes().map(|node| node.id.bits()).collect::<Vec<_>>(), [0, 2]);
@@ -398,7 +399,7 @@ async fn failed_snapshot_leaves_no_file() {
     let (state, metadata) = (store.snapshot(), SnapshotMetadata { index: 1, term: 1, ..Default::default() });
     store.install(State::default());
     let written = snapshot::write(&dir, &metadata, state);
-    assert!(matches!(written, Err(RaftError::SnapshotReplaced(_))), "{written:?}");
+    assert_matches!(written, Err(RaftError::SnapshotReplaced(_)));
     assert_eq!(std::fs::read_dir(temp.path().join("snap")).unwrap().count(), 0);
 }
 

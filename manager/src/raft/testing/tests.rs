@@ -1,5 +1,6 @@
 //! Tests of Raft groups in which messages are reordered or lost, and members crash during writes.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use futures_util::FutureExt;
@@ -329,7 +330,7 @@ fn read_request_waits_until_leadership_is_confirmed() {
     let mut good = group.submit(leader, Some(701), Some(term));
     (0..20).for_each(|_| group.round());
     assert_eq!(read.try_recv(), Ok(Ok(Vec::new())));
-    assert!(matches!(good.try_recv(), Ok(Ok(_))));
+    assert_matches!(good.try_recv(), Ok(Ok(_)));
 }
 
 #[test]

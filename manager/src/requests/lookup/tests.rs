@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use skep_proto::model::{NODE_LEFT, NodeState, NodeStatus, ServiceName, ServiceSpec};
 
 use super::*;
@@ -11,8 +13,8 @@ fn service_lookup_accepts_a_name_an_id_or_an_id_prefix() {
     for word in [id.to_string(), "web".into(), "WEB".into(), id.to_string()[..6].to_owned()] {
         assert_eq!(service(&world.state, &word).unwrap().id, id, "{word}");
     }
-    assert!(matches!(service(&world.state, "nope"), Err(LookupError::None { .. })));
-    assert!(matches!(service(&world.state, ""), Err(LookupError::Empty { .. })));
+    assert_matches!(service(&world.state, "nope"), Err(LookupError::None { .. }));
+    assert_matches!(service(&world.state, ""), Err(LookupError::Empty { .. }));
 }
 
 #[test]
@@ -41,7 +43,7 @@ fn word_that_is_or_was_a_name_selects_no_other_service() {
     let mut transaction = Transaction { changes: vec![removal], at: world.now };
     transaction.changes.push(crate::guard::leader_record(&world.state, "RemoveService", &transaction));
     world.commit(&[transaction]);
-    assert!(matches!(service(&world.state, &word), Err(LookupError::None { .. })));
+    assert_matches!(service(&world.state, &word), Err(LookupError::None { .. }));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Plays trials against nodes whose answers the tests choose.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use skep_proto::model::stack::NAMESPACE_LABEL;
@@ -153,7 +154,7 @@ impl Shop {
     #[track_caller]
     fn assert_held(&mut self, stage: TrialStage, reply: Reply, until: Duration) {
         while self.now < Moment(0) + until {
-            assert!(matches!(self.step(stage, reply), Finding::Waiting(_)));
+            assert_matches!(self.step(stage, reply), Finding::Waiting(_));
         }
     }
 

@@ -1,5 +1,7 @@
 //! Tests of the pauses of routes.
 
+use std::assert_matches;
+
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{ServiceId, ServiceName, ServiceSpec};
 
@@ -88,7 +90,7 @@ fn only_the_stack_ends_the_pause_of_a_stack() {
     for word in ["a.test", "shop", "bank.test"] {
         begin(&mut world, word, "x");
     }
-    assert!(matches!(resume(&world.state, "a.test"), Err(PauseError::WholeStack { .. })));
+    assert_matches!(resume(&world.state, "a.test"), Err(PauseError::WholeStack { .. }));
     let plan = resume(&world.state, "shop").unwrap();
     assert_eq!(plan.hosts, ["a.test", "b.test"]);
     world.apply(plan.changes);
@@ -118,7 +120,7 @@ fn node_that_lacks_the_pause_fails_the_call() {
         let reports = [(node_id(1), pb::EdgeReport { generation, ..Default::default() })].into();
         check_edges(&world.state, &[node_id(1)].into(), &reports, 2)
     };
-    assert!(matches!(check(1), Err(PauseError::LateNode(_))));
+    assert_matches!(check(1), Err(PauseError::LateNode(_)));
     assert_eq!(check(2), Ok(()));
 }
 

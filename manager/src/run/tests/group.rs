@@ -1,5 +1,6 @@
 //! Tests of a Raft group of complete managers on the loopback interface.
 
+use std::assert_matches;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -196,7 +197,7 @@ async fn group_of_three_elects_a_new_leader_after_a_failure() {
     hosts[first].start().await;
     wait_for("the old leader to have the write", || has_label(&hosts[first], "two")).await;
     assert!(!hosts[first].manager().leads());
-    assert!(matches!(add_label(&hosts[first], "three").await, Err(ProposeError::NotLeader)));
+    assert_matches!(add_label(&hosts[first], "three").await, Err(ProposeError::NotLeader));
     shut_down(hosts).await;
 }
 

@@ -1,6 +1,7 @@
 //! Tests of cluster recovery. In some tests, one of three managers creates a new cluster from its
 //! own state, and the other two then reconnect. Other tests restore a backup.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use skep_proto::model::{Availability, ClusterEpoch, NodeDescription};
@@ -68,7 +69,7 @@ async fn former_managers_stop_after_a_cluster_recovery() {
     .await;
     for &former in &former_hosts {
         let error = add_label(&hosts[former], "former").await;
-        assert!(matches!(error, Err(ProposeError::NotLeader | ProposeError::ReadOnly(_))), "{error:?}");
+        assert_matches!(error, Err(ProposeError::NotLeader | ProposeError::ReadOnly(_)));
         wait_for("the former manager to lose leadership", || !hosts[former].manager().leads()).await;
     }
     add_label(&hosts[survivor], "alive").await.unwrap();

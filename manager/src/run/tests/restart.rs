@@ -1,5 +1,6 @@
 //! Tests in which a manager with Raft is stopped and started again.
 
+use std::assert_matches;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
@@ -71,7 +72,7 @@ async fn new_cluster_does_not_overwrite_an_existing_state() {
     let (manager, _) = Manager::create_cluster(new_cluster(dir.path(), ANY_PORT.into())).await.unwrap();
     manager.shutdown().await;
     let second_attempt = Manager::create_cluster(new_cluster(dir.path(), ANY_PORT.into())).await;
-    assert!(matches!(second_attempt, Err(ManagerError::NotEmpty)), "{second_attempt:?}");
+    assert_matches!(second_attempt, Err(ManagerError::NotEmpty));
 }
 
 #[tokio::test]

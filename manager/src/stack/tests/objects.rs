@@ -1,5 +1,7 @@
 //! Tests of the networks, secrets and configs of a stack, and of its removal.
 
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -100,7 +102,7 @@ fn stack_is_deleted_after_docker_removes_its_services() {
     assert_eq!(abandoned(&world.state), []);
     world.remove(world.named("web").id);
     world.run_stack(10);
-    assert!(matches!(abandoned(&world.state)[..], [Change::RemoveObject { .. }]));
+    assert_matches!(abandoned(&world.state)[..], [Change::RemoveObject { .. }]);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests of releases with routes: the versions in the route table, and the effect of findings.
 
+use std::assert_matches;
+
 use skep_proto::model::{FailureAction, UpdateState};
 use skep_proto::pb::edge_item::Item;
 use skep_proto::verdict::Verdict;
@@ -197,7 +199,7 @@ fn failed_requests_roll_a_deploy_back_and_the_history_says_why() {
         world.run_judged(40, fails_from(stage));
         assert_eq!(world.stack_states(), [StackState::Completed, StackState::RolledBack, StackState::Completed]);
         let verdict = world.verdict_of(2);
-        assert!(matches!(&verdict, Verdict::RolledBack(why) if why.contains("routes do not work: 500")), "{verdict:?}");
+        assert_matches!(&verdict, Verdict::RolledBack(why) if why.contains("routes do not work: 500"));
         assert_eq!(world.ways(), ["a>1:80-"], "{image} {stage:?}");
     }
 }

@@ -1,5 +1,7 @@
 //! Tests of idle stacks.
 
+use std::assert_matches;
+
 use skep_proto::model::stack::SLEEP_LABEL;
 use skep_proto::model::{Availability, Moment};
 use skep_proto::pb::DependencyCondition::Healthy;
@@ -92,7 +94,7 @@ fn sleep_needs_an_answer_of_the_edges_after_the_idle_time() {
     clock.visit("shop", Moment(5));
     assert_eq!(step(&mut clock, 60_001), SleepStep::Due(Moment(5) + minute));
     clock.asked_at = Some(Moment(60_005));
-    assert!(matches!(step(&mut clock, 60_005), SleepStep::Propose(_)));
+    assert_matches!(step(&mut clock, 60_005), SleepStep::Propose(_));
 }
 
 #[test]
@@ -129,7 +131,7 @@ fn drain_wakes_only_a_stack_that_could_not_start_again() {
     world.set_availability(1, Availability::Drain);
     assert_eq!(world.sleep_step(false), SleepStep::Nothing);
     world.set_availability(2, Availability::Pause);
-    assert!(matches!(world.sleep_step(false), SleepStep::Propose(_)));
+    assert_matches!(world.sleep_step(false), SleepStep::Propose(_));
 }
 
 #[test]

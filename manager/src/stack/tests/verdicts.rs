@@ -1,5 +1,7 @@
 //! Tests of the result that a client reads from the progress of a deploy.
 
+use std::assert_matches;
+
 use skep_proto::model::Seed;
 use skep_proto::verdict::Verdict;
 use skep_proto::verdict::stack::deploy_verdict;
@@ -78,7 +80,7 @@ fn failed_service_counts_only_while_the_files_have_it() {
     world.deploy(&failing);
     let without = pb::DeployStackRequest { prune: false, ..files(None) };
     assert_eq!(first_verdict(&mut world, &without, 0), Verdict::Done);
-    assert!(matches!(first_verdict(&mut world, &failing, 0), Verdict::Failed(_)));
+    assert_matches!(first_verdict(&mut world, &failing, 0), Verdict::Failed(_));
 }
 
 #[test]

@@ -52,6 +52,8 @@ impl ApplyContext<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use skep_proto::model::{Cluster, Moment};
 
     use super::*;
@@ -76,7 +78,7 @@ mod tests {
     fn write_from_an_older_state_is_refused() {
         let mut state = state_with_webhook();
         let results = state.apply(99, vec![transaction(1, set_url(""))], &mut ChangedObjects::default());
-        assert!(matches!(results[..], [Err(Refusal::Stale { .. })]));
+        assert_matches!(results[..], [Err(Refusal::Stale { .. })]);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Tests of change notifications, the leader state and snapshots.
 
+use std::assert_matches;
+
 use futures_util::FutureExt;
 
 use super::*;
@@ -123,7 +125,7 @@ async fn store_without_raft_applies_proposals_in_order() {
         );
     }
     let again = store.propose(transaction(1, vec![Change::PutNode(Box::new(node(1)))])).await;
-    assert!(matches!(again, Err(ProposeError::Refused(Refusal::Exists(_)))));
+    assert_matches!(again, Err(ProposeError::Refused(Refusal::Exists(_))));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests of services that use secrets, registry logins and dangerous options.
 
+use std::assert_matches;
+
 use skep_proto::model::danger::DangerousOption;
 use skep_proto::model::{
     Cluster, FileReference, Mode, ObjectContent, ObjectId, ObjectKind, OnChange, ServiceId, ServiceSpec,
@@ -131,10 +133,10 @@ fn invalid_secret_template_is_refused_on_create_and_update() {
     (file.is_template, file.data) = (true, b"{{config \"site\"}}".to_vec().into());
     apply(&mut state, vec![Change::CreateObject { id: KEY, spec: template }]).unwrap();
     let service = || vec![new_service(1, using("web", FileReference::named("key")))];
-    assert!(matches!(apply(&mut state, service()), Err(Refusal::File(FileError::Template { .. }))));
+    assert_matches!(apply(&mut state, service()), Err(Refusal::File(FileError::Template { .. })));
     new_version(&mut state, "{{.Task.Slot}}").unwrap();
     apply(&mut state, service()).unwrap();
-    assert!(matches!(new_version(&mut state, "{{.Colour}}"), Err(Refusal::File(FileError::Template { .. }))));
+    assert_matches!(new_version(&mut state, "{{.Colour}}"), Err(Refusal::File(FileError::Template { .. })));
 }
 
 #[test]
@@ -207,5 +209,5 @@ fn service_cannot_add_the_host_network_after_host_namespaces_are_forbidden() {
     apply(&mut state, vec![Change::PutCluster(Box::new(cluster))]).unwrap();
     let host = skep_proto::model::NetworkAttachment { network: "host".to_owned(), ..Default::default() };
     let result = update(&mut state, 1, |spec| spec.task.networks = vec![host]);
-    assert!(matches!(result, Err(Refusal::Denied { .. })), "{result:?}");
+    assert_matches!(result, Err(Refusal::Denied { .. }));
 }

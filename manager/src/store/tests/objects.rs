@@ -1,5 +1,6 @@
 //! Tests of configs and secrets, and of the feature level that they need.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use skep_proto::model::{FileContent, ObjectContent, ObjectId, ObjectKind, ObjectSpec};
@@ -60,7 +61,7 @@ fn label_update_with_a_stale_version_is_refused() {
     let labels = BTreeMap::from([("k".to_owned(), "v".to_owned())]);
     let set = |if_version| Change::SetObjectLabels { id: ObjectId::new(1), if_version, labels: labels.clone() };
     let updated = apply(&mut state, vec![set(created)]).unwrap();
-    assert!(matches!(apply(&mut state, vec![set(created)]), Err(Refusal::Stale { .. })));
+    assert_matches!(apply(&mut state, vec![set(created)]), Err(Refusal::Stale { .. }));
     let object = state.object(ObjectKind::Secret, ObjectId::new(1)).unwrap();
     assert_eq!((object.meta.version, &object.spec.labels), (updated, &labels));
     assert_eq!(object.spec.content, spec("a", ObjectKind::Secret).content);

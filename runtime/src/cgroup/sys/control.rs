@@ -147,6 +147,7 @@ pub fn processes(groups: &[ControlGroup]) -> BTreeSet<u32> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::path::Path;
 
     use super::*;
@@ -163,11 +164,11 @@ mod tests {
             let limit = BlockLimit { device: device.into(), kind: BlockLimitKind::ReadBytes, value: 1 };
             block_devices(&Resources { block_limits: vec![limit], ..Resources::default() })
         };
-        assert!(matches!(limits("/dev/null"), Err(CgroupError::NoBlockDevice { .. })));
-        assert!(matches!(
+        assert_matches!(limits("/dev/null"), Err(CgroupError::NoBlockDevice { .. }));
+        assert_matches!(
             limits("/nonexistent"),
             Err(CgroupError::File(skep_common::disk::FileError { action: "open", .. }))
-        ));
+        );
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! never replies to a response. A successful response repeats the question, and leaks no address
 //! from another network.
 
+use std::assert_matches;
 use std::net::Ipv4Addr;
 use std::sync::LazyLock;
 
@@ -58,7 +59,7 @@ fn check_success(query: &[u8], answer: &[u8], transport: QueryTransport) {
         match &record.rdata {
             RData::A(data) => assert_ne!(data.address, HIDDEN.to_bits()),
             RData::PTR(name) => assert!(name.0.to_string().ends_with(".front")),
-            other => assert!(matches!(other, RData::AAAA(_))),
+            other => assert_matches!(other, RData::AAAA(_)),
         }
     }
 }

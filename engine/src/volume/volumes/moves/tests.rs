@@ -1,5 +1,7 @@
 //! Tests the steps of a move, with a new daemon before each one.
 
+use std::assert_matches;
+
 use tempfile::{TempDir, tempdir};
 
 use super::*;
@@ -51,7 +53,7 @@ fn request() -> NewVolume {
 fn prune_keeps_files_that_came_from_another_machine() {
     let target = Disk::new("b");
     Disk::with_volume("a", "1").move_to(&target, "m", "1");
-    assert!(matches!(target.open().prune_one("data"), Err(VolumeError::Bound { .. })));
+    assert_matches!(target.open().prune_one("data"), Err(VolumeError::Bound { .. }));
     assert_eq!(target.content().unwrap(), "1");
 }
 
@@ -85,13 +87,13 @@ fn imported_volume_is_complete_or_absent_and_replaces_nothing() {
     let (disk, whole) = (Disk::new("a"), stream("1"));
     let volumes = disk.open();
     let import = |name, size_bytes, stream: &mut dyn Read| volumes.import(name, request().labels, size_bytes, stream);
-    assert!(matches!(import("data", 1, &mut &whole[..whole.len() - 1]), Err(VolumeError::Import { .. })));
-    assert!(matches!(import("data", 1, &mut (&whole[..]).chain(Cancelled)), Err(VolumeError::File { .. })));
-    assert!(matches!(import("data", u64::MAX, &mut &whole[..]), Err(VolumeError::Immovable { .. })));
-    assert!(matches!(import("../x", 1, &mut &whole[..]), Err(VolumeError::InvalidName { .. })));
+    assert_matches!(import("data", 1, &mut &whole[..whole.len() - 1]), Err(VolumeError::Import { .. }));
+    assert_matches!(import("data", 1, &mut (&whole[..]).chain(Cancelled)), Err(VolumeError::File { .. }));
+    assert_matches!(import("data", u64::MAX, &mut &whole[..]), Err(VolumeError::Immovable { .. }));
+    assert_matches!(import("../x", 1, &mut &whole[..]), Err(VolumeError::InvalidName { .. }));
     assert!(volumes.list().is_empty());
     import("data", 1, &mut &whole[..]).unwrap();
-    assert!(matches!(import("data", 1, &mut &stream("2")[..]), Err(VolumeError::Immovable { .. })));
+    assert_matches!(import("data", 1, &mut &stream("2")[..]), Err(VolumeError::Immovable { .. }));
     assert_eq!((disk.content().unwrap().as_str(), disk.open().get("data").unwrap().labels), ("1", request().labels));
 }
 
@@ -99,9 +101,9 @@ fn imported_volume_is_complete_or_absent_and_replaces_nothing() {
 fn no_copy_can_be_used_until_the_move_ends() {
     let (a, b) = (Disk::with_volume("a", "1"), Disk::new("b"));
     a.copy_to(&b, "m1", "1").unwrap();
-    assert!(matches!(a.content(), Err(VolumeError::Leaving { .. })));
-    assert!(matches!(a.open().remove("data", true), Err(VolumeError::Leaving { .. })));
-    assert!(matches!(b.open().create(request()), Err(VolumeError::Arriving { .. })));
+    assert_matches!(a.content(), Err(VolumeError::Leaving { .. }));
+    assert_matches!(a.open().remove("data", true), Err(VolumeError::Leaving { .. }));
+    assert_matches!(b.open().create(request()), Err(VolumeError::Arriving { .. }));
     assert!(b.open().list().is_empty());
 
     [&a, &b].iter().for_each(|disk| disk.open().abandon_moves(&|id| id == "m1").unwrap());
@@ -128,7 +130,7 @@ fn old_copy_is_refused_until_a_user_restores_it() {
     b.open().install("data", "m1").unwrap();
     a.open().abandon_moves(&|_| false).unwrap();
     assert_eq!((b.content().unwrap().as_str(), b.open().get("data").unwrap().labels), ("2", request().labels));
-    assert!(matches!(a.content(), Err(VolumeError::Old { moved_to, .. }) if moved_to == "b"));
+    assert_matches!(a.content(), Err(VolumeError::Old { moved_to, .. }) if moved_to == "b");
     a.open().restore("data").unwrap();
     assert_eq!(a.content().unwrap(), "1");
 }
@@ -158,7 +160,7 @@ fn move_back_keeps_the_old_copy_until_the_installation_even_after_a_crash() {
     b.copy_to(&a, "m2", "2").unwrap();
     let volumes = a.open();
     assert_eq!(fs::read_to_string(volumes.get("data").unwrap().path.join("file")).unwrap(), "1");
-    assert!(matches!(volumes.restore("data"), Err(VolumeError::Arriving { .. })));
+    assert_matches!(volumes.restore("data"), Err(VolumeError::Arriving { .. }));
     // The daemon crashes in the middle of `install`.
     set_link(&volumes.incoming("data"), MOVE, COMMITTED).unwrap();
     volumes.inner.dir.discard("data", false).unwrap();
@@ -169,7 +171,7 @@ fn move_back_keeps_the_old_copy_until_the_installation_even_after_a_crash() {
 #[test]
 fn different_volume_of_the_same_name_is_never_replaced() {
     let (a, b) = (Disk::with_volume("a", "1"), Disk::with_volume("b", "other"));
-    assert!(matches!(a.copy_to(&b, "m1", "1"), Err(VolumeError::Immovable { .. })));
+    assert_matches!(a.copy_to(&b, "m1", "1"), Err(VolumeError::Immovable { .. }));
     assert_eq!(b.content().unwrap(), "other");
     b.move_to(&Disk::new("c"), "m2", "other");
     assert!(matches!(a.copy_to(&b, "m3", "1"), Err(VolumeError::Immovable { .. })), "even if it is old");
@@ -186,7 +188,7 @@ fn both_copies_of_an_unknown_move_wait_for_the_user() {
         let volumes = disk.open();
         volumes.keep_unknown_moves(&|_| false, true).unwrap();
         volumes.abandon_moves(&|_| false).unwrap();
-        assert!(matches!(volumes.mount("data", "c"), Err(VolumeError::Old { .. })));
+        assert_matches!(volumes.mount("data", "c"), Err(VolumeError::Old { .. }));
         disk.open().prune_one("data").unwrap_err();
         disk.open().restore("data").unwrap();
         assert_eq!(disk.content().unwrap(), "rows");

@@ -1,5 +1,7 @@
 //! Tests the removal of volumes that hold the data of services.
 
+use std::assert_matches;
+
 use super::*;
 use crate::volume::{BoundCopy, PLACEHOLDER};
 
@@ -77,7 +79,7 @@ fn prune_keeps_a_volume_that_its_slot_has_left() {
     let id = std::num::NonZeroU64::new(1);
     volumes.bind(vec![BoundCopy { source: "data".into(), service: "db".into(), id, is_filled: true, is_in_use: true }]);
     volumes.bind(Vec::new());
-    assert!(matches!(volumes.prune_one("data"), Err(VolumeError::Bound { .. })));
+    assert_matches!(volumes.prune_one("data"), Err(VolumeError::Bound { .. }));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests which certificates a connection accepts and presents.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
@@ -58,7 +59,7 @@ fn unreadable_root_certificate_causes_an_error() {
     let text = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
     fs::write(folder.path().join("reg.io/ca.crt"), text).unwrap();
     let settings = TlsSettings::new(vec![folder.path().to_owned()], "other.io");
-    assert!(matches!(settings.config("reg.io", false), Err(RegistryConnectError::Certificate { .. })));
+    assert_matches!(settings.config("reg.io", false), Err(RegistryConnectError::Certificate { .. }));
     assert!(settings.config("other.io", false).is_ok());
 }
 

@@ -1,5 +1,7 @@
 //! Tests how an image is made from a parent image and one more layer.
 
+use std::assert_matches;
+
 use serde_json::Value;
 
 use super::*;
@@ -97,9 +99,9 @@ fn refused_commit_changes_nothing() {
     let upper = TempDir::new().unwrap();
     let missing = fixture.commit(&upper.path().join("none"), on(&base, "web")).unwrap_err();
     assert!(matches!(missing, ImageError::Disk { .. }), "{missing}");
-    assert!(matches!(fixture.commit(upper.path(), on(&base, "UPPER")), Err(ImageError::BadReference { .. })));
+    assert_matches!(fixture.commit(upper.path(), on(&base, "UPPER")), Err(ImageError::BadReference { .. }));
     let orphan = NewLayer { parent: "none".to_owned(), ..NewLayer::default() };
-    assert!(matches!(fixture.commit(upper.path(), orphan), Err(ImageError::NotFound { .. })));
+    assert_matches!(fixture.commit(upper.path(), orphan), Err(ImageError::NotFound { .. }));
     (0..11).for_each(|number| fs::write(upper.path().join(number.to_string()), b"").unwrap());
     let many = fixture.commit(upper.path(), on(&base, "web")).unwrap_err();
     assert!(many.to_string().contains("more than 10 members"), "{many}");

@@ -1,6 +1,8 @@
 //! Tests with forbidden, damaged and oversized archives. The store must refuse them and leave no
 //! files behind.
 
+use std::assert_matches;
+
 use super::*;
 
 fn small() -> ArchiveLimits {
@@ -99,7 +101,7 @@ fn symbolic_links_are_resolved_within_the_layer() {
     assert!(layer.join("d/through-two").is_file() && layer.join("d/dir/again").is_file());
     assert_eq!(fs::metadata(layer.join("d/dir")).unwrap().permissions().mode() & 0o7777, 0o700);
     let endless = Tar::new().link("a", "b").link("b", "a").file("a/x", b"x").finish();
-    assert!(matches!(refusal(&endless), ArchiveRefusal::TooManyLinks(_)));
+    assert_matches!(refusal(&endless), ArchiveRefusal::TooManyLinks(_));
 }
 
 #[test]
@@ -174,7 +176,7 @@ fn archive_that_exceeds_a_size_limit_is_refused() {
     let absurd = Tar::new().member(b"a", b'0', b"", |header| header.set_size(1 << 50)).finish();
     assert_eq!(refusal(&absurd), ArchiveRefusal::TooManyBytes(limits.layer_bytes));
     let largest = Tar::new().pax("size", b"18446744073709551615").file("a", b"").finish();
-    assert!(matches!(refusal(&largest), ArchiveRefusal::TooManyBytes(_) | ArchiveRefusal::OutOfRange));
+    assert_matches!(refusal(&largest), ArchiveRefusal::TooManyBytes(_) | ArchiveRefusal::OutOfRange);
     let extension = Tar::new().member(b"pax", b'x', b"", |header| header.set_size(1 << 30)).finish();
     assert_eq!(refusal(&extension), ArchiveRefusal::BadExtension);
 }

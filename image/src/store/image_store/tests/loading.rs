@@ -1,5 +1,7 @@
 //! Tests how the store loads saved images. Covers all archive formats that common tools produce.
 
+use std::assert_matches;
+
 use serde_json::{Value, json};
 
 use super::*;
@@ -253,7 +255,7 @@ fn layers_without_padding_or_content_are_loaded_and_saved() {
         assert_eq!(load(&Fixture::new(), &saved).unwrap()[0].id, loaded[0].id);
     }
     let cut = load(&Fixture::new(), &old_layout(json!(["web"]), &config(&[&a]), &[]).cut()[..1024]);
-    assert!(matches!(cut, Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated })), "{cut:?}");
+    assert_matches!(cut, Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated }));
 }
 
 #[test]
@@ -332,10 +334,10 @@ fn archive_with_a_missing_layer_is_refused() {
     let config = config(&[&a]);
     let manifest = json!([{"Config": "c.json", "RepoTags": null, "Layers": ["gone.tar"]}]).to_string();
     let tar = Tar::new().file("manifest.json", manifest.as_bytes()).file("c.json", &config).finish();
-    assert!(matches!(load(&fixture, &tar), Err(ImageError::MissingMember { name }) if name == "gone.tar"));
-    assert!(matches!(load(&fixture, &a), Err(ImageError::NotAnImage)));
+    assert_matches!(load(&fixture, &tar), Err(ImageError::MissingMember { name }) if name == "gone.tar");
+    assert_matches!(load(&fixture, &a), Err(ImageError::NotAnImage));
     let broken = Tar::new().file("manifest.json", b"[{]").finish();
-    assert!(matches!(load(&fixture, &broken), Err(ImageError::InvalidJson { .. })));
+    assert_matches!(load(&fixture, &broken), Err(ImageError::InvalidJson { .. }));
 }
 
 #[test]
@@ -346,17 +348,17 @@ fn deeply_nested_indexes_are_refused() {
     for _ in 0..4 {
         index = layout.index(&vec![index; 20]);
     }
-    assert!(matches!(load(&fixture, &layout.finish(&[index])), Err(ImageError::Inconsistent { .. })));
+    assert_matches!(load(&fixture, &layout.finish(&[index])), Err(ImageError::Inconsistent { .. }));
     let mut layout = Layout::default();
     let index = (0..500).fold(layout.index(&[]), |index, _| layout.index(&[index]));
-    assert!(matches!(load(&fixture, &layout.finish(&[index])), Err(ImageError::Inconsistent { .. })));
+    assert_matches!(load(&fixture, &layout.finish(&[index])), Err(ImageError::Inconsistent { .. }));
 }
 
 #[test]
 fn archive_without_an_image_is_refused() {
     let fixture = Fixture::new();
     let empty = Tar::new().file("manifest.json", b"[]").finish();
-    assert!(matches!(load(&fixture, &empty), Err(ImageError::Inconsistent { why: "it names no image", .. })));
+    assert_matches!(load(&fixture, &empty), Err(ImageError::Inconsistent { why: "it names no image", .. }));
 }
 
 #[test]
@@ -370,7 +372,7 @@ fn damage_at_the_end_of_a_compressed_archive_is_detected() {
         wrong[last] ^= 1;
         assert!(load(&fixture, &wrong).is_err());
         let cut = load(&fixture, &packed[..packed.len() - 1]);
-        assert!(matches!(cut, Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated })), "{cut:?}");
+        assert_matches!(cut, Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated }));
         assert!(load(&fixture, &packed).is_ok());
     }
 }

@@ -1,5 +1,7 @@
 //! Tests for images from registries.
 
+use std::assert_matches;
+
 use serde_json::json;
 use skep_image_reference::ImageReference;
 
@@ -111,8 +113,8 @@ fn corrupt_layer_is_not_stored() {
     let other = gzip(&tar(b"two"));
     let padded = [&good.layers[0][..], b"more"].concat();
     let cut = &good.layers[0][..good.layers[0].len() - 1];
-    assert!(matches!(incoming.write_layer(layer, &other[..]), Err(ImageError::WrongDigest { .. })));
-    assert!(matches!(incoming.write_layer(layer, &padded[..]), Err(ImageError::WrongSize { .. })));
+    assert_matches!(incoming.write_layer(layer, &other[..]), Err(ImageError::WrongDigest { .. }));
+    assert_matches!(incoming.write_layer(layer, &padded[..]), Err(ImageError::WrongSize { .. }));
     assert!(incoming.write_layer(layer, cut).is_err());
     wait_until("tmp is empty", || fixture.count("tmp") == 0);
     incoming.write_layer(layer, &good.layers[0][..]).unwrap();
@@ -129,7 +131,7 @@ fn forged_image_cannot_use_the_layers_of_another_image() {
     fixture.pull(&remote(std::slice::from_ref(&secret)), "secret").unwrap();
     let own = gzip(&tar(b"own"));
     let thief = with_documents(vec![own.clone()], &[Digest::of(&secret)], Digest::of);
-    assert!(matches!(fixture.pull(&thief, "thief"), Err(ImageError::WrongDigest { .. })));
+    assert_matches!(fixture.pull(&thief, "thief"), Err(ImageError::WrongDigest { .. }));
     fixture.pull(&remote(&[tar(b"own")]), "own").unwrap();
     assert!(matches!(fixture.receive(&thief), Err(ImageError::WrongDigest { .. })), "the layer is known");
 }
@@ -143,7 +145,7 @@ fn layers_can_have_sha512_digests() {
     fixture.pull(&remote, "web").unwrap();
     let incoming = fixture.receive(&remote).unwrap();
     assert!(incoming.layers()[0].is_stored);
-    assert!(matches!(incoming.write_layer(&incoming.layers()[0], &content[..5]), Err(ImageError::Archive { .. })));
+    assert_matches!(incoming.write_layer(&incoming.layers()[0], &content[..5]), Err(ImageError::Archive { .. }));
 }
 
 #[test]
@@ -151,12 +153,12 @@ fn image_configuration_must_match_the_manifest() {
     let fixture = Fixture::new();
     let (one, two) = (remote(&[tar(b"one")]), remote(&[tar(b"one"), tar(b"two")]));
     let mixed = fixture.store.receive(vec![one.manifest.clone()], two.config.clone());
-    assert!(matches!(mixed, Err(ImageError::Inconsistent { .. })));
+    assert_matches!(mixed, Err(ImageError::Inconsistent { .. }));
     let expected = one.manifest.digest();
-    assert!(matches!(
+    assert_matches!(
         Document::verified(Some(expected), two.manifest.bytes().to_vec()),
         Err(ImageError::WrongDigest { .. })
-    ));
+    );
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests how images are named, pinned and removed.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use super::*;
@@ -48,7 +49,7 @@ fn removal_by_id_needs_force_if_the_image_has_several_names() {
     let fixture = Fixture::new();
     let id = image(&fixture, b"a", "web").id;
     fixture.store.tag("web", "web:two").unwrap();
-    assert!(matches!(fixture.remove(&id, false), Err(ImageError::MustForce { references: 2, .. })));
+    assert_matches!(fixture.remove(&id, false), Err(ImageError::MustForce { references: 2, .. }));
     let lines = fixture.remove(&id[7..19], true).unwrap();
     assert_eq!(lines[..2], ["Untagged: web:latest", "Untagged: web:two"]);
     assert!(fixture.store.list().is_empty());
@@ -76,9 +77,9 @@ fn stopped_container_can_still_use_a_forcibly_removed_image() {
     let mut fixture = Fixture::new();
     let web = image(&fixture, b"a", "web");
     fixture.store.keep_for_container("c", "web", true).unwrap();
-    assert!(matches!(fixture.remove(&web.id, true), Err(ImageError::InUse { is_running: true, .. })));
+    assert_matches!(fixture.remove(&web.id, true), Err(ImageError::InUse { is_running: true, .. }));
     fixture.store.keep_for_container("c", &web.id, false).unwrap();
-    assert!(matches!(fixture.remove("web", false), Err(ImageError::InUse { is_running: false, .. })));
+    assert_matches!(fixture.remove("web", false), Err(ImageError::InUse { is_running: false, .. }));
     assert_eq!(
         fixture.remove("web", true).unwrap(),
         ["Untagged: web:latest".to_owned(), format!("Deleted: {}", web.id)]
@@ -105,7 +106,7 @@ fn image_removal_fails_if_a_container_starts_to_use_the_image() {
         catalogue.remove_image(&Digest::parse(&web.id).unwrap(), false);
         Ok(())
     });
-    assert!(matches!(removed, Err(ImageError::InUse { .. })));
+    assert_matches!(removed, Err(ImageError::InUse { .. }));
     assert!(fixture.store.get("web").unwrap().layers[0].exists());
 }
 
@@ -188,7 +189,7 @@ fn image_can_be_used_by_id_after_a_daemon_restart() {
     let web = image(&fixture, b"a", "web");
     fixture.reopen();
     fixture.store.pin(&web.id, "c").unwrap();
-    assert!(matches!(fixture.remove("web", false), Err(ImageError::InUse { .. })));
+    assert_matches!(fixture.remove("web", false), Err(ImageError::InUse { .. }));
 }
 
 #[test]
@@ -220,7 +221,7 @@ fn removed_hello_image_is_recreated_on_demand() {
     let Some(()) = root_or_skip("hello belongs to root") else { return };
     let fixture = Fixture::new();
     let first = fixture.store.pin("skep/hello", "c").unwrap();
-    assert!(matches!(fixture.remove("skep/hello", false), Err(ImageError::InUse { .. })));
+    assert_matches!(fixture.remove("skep/hello", false), Err(ImageError::InUse { .. }));
     fixture.store.unpin("c");
     assert_eq!(fixture.remove("skep/hello", false).unwrap().len(), 3);
     assert!(fixture.store.list().is_empty());

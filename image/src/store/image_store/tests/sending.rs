@@ -1,5 +1,7 @@
 //! Tests how images are saved and prepared for registries.
 
+use std::assert_matches;
+
 use serde_json::{Value, json};
 use skep_image_reference::ImageReference;
 
@@ -85,7 +87,7 @@ fn image_without_a_name_can_be_saved_by_its_id() {
     let members = members(&fixture.save(&[&image.id[..20]]).unwrap());
     assert_eq!(json_file(&members, "manifest.json")[0]["RepoTags"], Value::Null);
     assert!(!members.contains_key("repositories"));
-    assert!(matches!(fixture.save(&["web:1", "none"]), Err(ImageError::NotFound { .. })));
+    assert_matches!(fixture.save(&["web:1", "none"]), Err(ImageError::NotFound { .. }));
     let hello = root_or_skip("hello belongs to root").map(|()| fixture.save(&["skep/hello"]).unwrap());
     assert!(hello.is_none_or(|archive| Fixture::new().store.load(&mut &archive[..]).is_ok()));
 }
@@ -95,9 +97,9 @@ fn damaged_layer_is_not_saved() {
     let fixture = Fixture::new();
     let image = fixture.import(&tar(b"one"), "web").unwrap();
     fs::write(image.layers[0].join("a"), b"two").unwrap();
-    assert!(matches!(fixture.save(&["web"]), Err(ImageError::WrongDigest { .. })));
+    assert_matches!(fixture.save(&["web"]), Err(ImageError::WrongDigest { .. }));
     fs::write(image.layers[0].join("a"), b"").unwrap();
-    assert!(matches!(fixture.save(&["web"]), Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated })));
+    assert_matches!(fixture.save(&["web"]), Err(ImageError::Archive { refusal: ArchiveRefusal::Truncated }));
 }
 
 #[test]

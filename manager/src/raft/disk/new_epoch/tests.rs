@@ -1,6 +1,7 @@
 //! Starts new epochs from complete, damaged and unfinished raft directories.
 #![expect(clippy::disallowed_methods, reason = "creates and damages directories")]
 
+use std::assert_matches;
 use std::time::Duration;
 
 use raft::eraftpb::HardState;
@@ -73,14 +74,14 @@ async fn new_epoch_keeps_all_entries_of_the_old_log() {
 fn failure_to_start_a_new_epoch_leaves_the_raft_directory_unchanged() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("manager");
-    assert!(matches!(start_new_epoch(&path), Err(RaftError::Empty { .. })));
+    assert_matches!(start_new_epoch(&path), Err(RaftError::Empty { .. }));
     follower(&path);
     let locked = RaftDir::open(&path, StartMode::Resume, None).unwrap();
-    assert!(matches!(start_new_epoch(&path), Err(RaftError::Locked { .. })));
+    assert_matches!(start_new_epoch(&path), Err(RaftError::Locked { .. }));
     drop(locked);
     let home = RaftHome::from(&*path);
     let refused = RecoveredState::read(&home).unwrap().create_dir(&home, |_, _| None);
-    assert!(matches!(refused, Err(RaftError::UnknownNode { .. })));
+    assert_matches!(refused, Err(RaftError::UnknownNode { .. }));
     let before = fs::read(path.join("member")).unwrap();
     fs::write(path.join("key"), [1; 32]).unwrap();
     let error = start_new_epoch(&path).unwrap_err().to_string();

@@ -1,5 +1,6 @@
 //! Tests of the write-ahead log with damaged files.
 
+use std::assert_matches;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -178,10 +179,10 @@ fn missing_or_wrong_data_key_causes_an_error() {
     let key = temp.path().join("key");
     let mut bytes = fs::read(&key).unwrap();
     fs::remove_file(&key).unwrap();
-    assert!(matches!(RaftDir::open(temp.path(), StartMode::Create, None), Err(RaftError::Key { .. })));
+    assert_matches!(RaftDir::open(temp.path(), StartMode::Create, None), Err(RaftError::Key { .. }));
     bytes[0] ^= 1;
     fs::write(&key, &bytes).unwrap();
-    assert!(matches!(read_log(temp.path()), Err(RaftError::Key { .. })));
+    assert_matches!(read_log(temp.path()), Err(RaftError::Key { .. }));
     assert!(!fs::read(&file).unwrap().windows(20).any(|window| window == [1; 20]), "entries are encrypted");
 }
 
@@ -209,5 +210,5 @@ fn compaction_keeps_files_with_entries_after_the_snapshot() {
 fn raft_directory_is_locked_while_open() {
     let temp = tempfile::tempdir().unwrap();
     let _locked = RaftDir::open(temp.path(), StartMode::Create, None).unwrap();
-    assert!(matches!(RaftDir::open(temp.path(), StartMode::Create, None), Err(RaftError::Locked { .. })));
+    assert_matches!(RaftDir::open(temp.path(), StartMode::Create, None), Err(RaftError::Locked { .. }));
 }

@@ -1,5 +1,7 @@
 //! Tests of members that are too old for the feature level of the cluster.
 
+use std::assert_matches;
+
 use skep_proto::model::{Cluster, Meta};
 
 use super::*;
@@ -12,7 +14,7 @@ impl Group {
         let mut answer = self.propose_all(leader, vec![transaction(1, vec![change])], None);
         self.drive(leader, None);
         (0..20).for_each(|_| self.round());
-        assert!(matches!(answer.try_recv().unwrap().unwrap()[..], [Ok(_)]));
+        assert_matches!(answer.try_recv().unwrap().unwrap()[..], [Ok(_)]);
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests `stat`, `read` and `write`.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
@@ -21,8 +22,8 @@ fn link_is_followed_if_the_path_ends_with_a_slash() {
     assert_eq!((stat("lib/x").size_bytes, stat("l2").link_target.as_str()), (5, "/usr/lib/x"));
     assert_eq!(stat("/dangling").link_target, "/gone");
     assert_eq!(stat("/").name, "/");
-    assert!(matches!(container.files.stat("/lib/y"), Err(FilesError::NotFound { path }) if path == "/lib/y"));
-    assert!(matches!(container.files.stat("/lib/x/"), Err(FilesError::File { .. })));
+    assert_matches!(container.files.stat("/lib/y"), Err(FilesError::NotFound { path }) if path == "/lib/y");
+    assert_matches!(container.files.stat("/lib/x/"), Err(FilesError::File { .. }));
 }
 
 #[test]
@@ -33,8 +34,8 @@ fn symlinks_cannot_lead_out_of_the_container() {
     container.put("secret", "of the machine").put("layer1/a", "").link("layer1/up", "../../../../../..");
     container.link("layer2/secret", outside.to_str().unwrap());
     let path = format!("/up{}", outside.display());
-    assert!(matches!(container.files.stat(&path), Err(FilesError::NotFound { .. })));
-    assert!(matches!(container.files.stat("/secret/"), Err(FilesError::NotFound { .. })));
+    assert_matches!(container.files.stat(&path), Err(FilesError::NotFound { .. }));
+    assert_matches!(container.files.stat("/secret/"), Err(FilesError::NotFound { .. }));
     container.write("/up", &ArchiveBuilder::default().file("new", "x").end()).unwrap();
     assert_eq!(container.text("/new"), "x");
 }
@@ -105,7 +106,7 @@ fn caller_can_choose_the_owner_of_unpacked_files() {
     assert_eq!(owner_and_mode(&container.path("home/upper/d/f")), (70, 71, 0o4711));
     write("5:6").unwrap();
     assert_eq!(owner_and_mode(&container.path("home/upper/d/f")), (5, 6, 0o4711));
-    assert!(matches!(write("nobody"), Err(FilesError::UnknownUser(_))));
+    assert_matches!(write("nobody"), Err(FilesError::UnknownUser(_)));
 }
 
 #[test]
@@ -117,7 +118,7 @@ fn caller_can_forbid_replacing_a_directory_with_a_file() {
     for archive in [ArchiveBuilder::default().file("dir", ""), ArchiveBuilder::default().dir("file")] {
         let archive = archive.end();
         let refused = container.files.write("/", &mut &archive[..], &options);
-        assert!(matches!(refused, Err(FilesError::Overwrite { .. })), "{refused:?}");
+        assert_matches!(refused, Err(FilesError::Overwrite { .. }));
         container.write("/", &archive).unwrap();
     }
     assert_eq!(container.read("/dir").unwrap(), ["0 4711 1234:1235 dir"]);
@@ -133,13 +134,13 @@ fn write_fails_if_the_target_is_not_a_writable_directory() {
     container.put("bind/x", "");
     container.mount("/mnt/ro", "bind", MountAccess::ReadOnly);
     let archive = ArchiveBuilder::default().file("f", "").end();
-    assert!(matches!(container.write("/file", &archive), Err(FilesError::NotDirectory { .. })));
-    assert!(matches!(container.write("/dangling", &archive), Err(FilesError::NotFound { .. })));
-    assert!(matches!(container.write("/mnt/ro", &archive), Err(FilesError::ReadOnly { what: "mount", .. })));
+    assert_matches!(container.write("/file", &archive), Err(FilesError::NotDirectory { .. }));
+    assert_matches!(container.write("/dangling", &archive), Err(FilesError::NotFound { .. }));
+    assert_matches!(container.write("/mnt/ro", &archive), Err(FilesError::ReadOnly { what: "mount", .. }));
     let through = ArchiveBuilder::default().file("mnt/ro/f", "").end();
     container.write("/", &through).unwrap_err();
     container.files.is_read_only = true;
-    assert!(matches!(container.write("/", &archive), Err(FilesError::ReadOnly { what: "root filesystem", .. })));
+    assert_matches!(container.write("/", &archive), Err(FilesError::ReadOnly { what: "root filesystem", .. }));
     container.write("/data", &archive).unwrap();
     assert!(container.path("volume/f").exists() && !container.path("bind/f").exists());
 }
@@ -215,7 +216,7 @@ fn decompression_does_not_run_programs_from_the_container() {
         container.write(path, &packed).unwrap();
         assert_eq!(container.text(&format!("{path}/f")), "text");
     }
-    assert!(matches!(container.files.stat("/evil"), Err(FilesError::NotFound { .. })));
+    assert_matches!(container.files.stat("/evil"), Err(FilesError::NotFound { .. }));
 }
 
 #[test]

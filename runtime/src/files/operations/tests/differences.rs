@@ -1,5 +1,6 @@
 //! Tests `changes`, `write_layer` and `export`.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown};
 use std::time::{Duration, SystemTime};
@@ -103,7 +104,7 @@ fn file_with_the_whiteout_prefix_is_refused() {
     let container = Container::new();
     container.put("home/upper/a/.wh.b", "");
     let refused = container.files.write_layer(&mut Vec::new());
-    assert!(matches!(refused, Err(FilesError::NotForImages { path, .. }) if path == "/a/.wh.b"));
+    assert_matches!(refused, Err(FilesError::NotForImages { path, .. }) if path == "/a/.wh.b");
 }
 
 #[test]
@@ -156,9 +157,9 @@ fn export_fails_if_its_output_cannot_be_written() {
         }
     }
     let container = Container::new();
-    assert!(matches!(container.files.export(&mut Broken), Ok(()) | Err(FilesError::Output { .. })));
+    assert_matches!(container.files.export(&mut Broken), Ok(()) | Err(FilesError::Output { .. }));
     container.put("layer1/f", "");
-    assert!(matches!(container.files.export(&mut Broken), Err(FilesError::Output { .. })));
+    assert_matches!(container.files.export(&mut Broken), Err(FilesError::Output { .. }));
     let long_ago = SystemTime::UNIX_EPOCH + Duration::from_secs(1);
     fs::File::options().write(true).open(container.path("layer1/f")).unwrap().set_modified(long_ago).unwrap();
     assert_eq!(container.files.stat("/f").unwrap().modified_ns, 1_000_000_000);
