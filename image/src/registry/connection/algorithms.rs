@@ -17,9 +17,6 @@ use rustls_pki_types::{
     AlgorithmIdentifier, InvalidSignature, PrivateKeyDer, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer,
 };
 
-/// Size of a number of the curve P-521 in bytes.
-const P521_BYTES: usize = 66;
-
 /// The combinations of curve and hash that `ring` lacks. TLS 1.3 allows only the first one in a
 /// handshake.
 static MORE_ECDSA: [&dyn SignatureVerificationAlgorithm; 5] = [
@@ -84,11 +81,7 @@ fn verify_p384(key: &[u8], hash: &[u8], signature: &[u8]) -> Result<(), p384::ec
 }
 
 fn verify_p521(key: &[u8], hash: &[u8], signature: &[u8]) -> Result<(), p521::ecdsa::Error> {
-    // The crate refuses a hash as short as SHA-256. Leading zeros do not change the number.
-    let mut number = [0; P521_BYTES];
-    number[P521_BYTES - hash.len()..].copy_from_slice(hash);
-    p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?
-        .verify_prehash(&number, &p521::ecdsa::Signature::from_der(signature)?)
+    p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?.verify_prehash(hash, &p521::ecdsa::Signature::from_der(signature)?)
 }
 
 #[derive(Clone, Debug)]
