@@ -140,7 +140,7 @@ impl EdgeServer {
         activity: Arc<ConnectionActivity>,
     ) -> Option<()> {
         // Buffers are allocated only after the first byte, so a silent connection costs little.
-        stream.readable().await.ok()?;
+        stream.peek(&mut [0]).await.ok()?;
         let duty = if role == PortRole::Peer { ProxyDuty::Never } else { self.sites.proxy_duty(address) };
         let sender = (duty == ProxyDuty::Required).then_some(address);
         if duty != ProxyDuty::Never {

@@ -265,7 +265,7 @@ async fn handshake(stream: TcpStream, from: IpAddr, tls: &TlsSlot, limit: &Hands
     let accepting = async {
         // Wait for the first byte, so that no TLS session is created for a client that sends
         // nothing.
-        stream.readable().await?;
+        stream.peek(&mut [0]).await?;
         let delay = limit.delay(from);
         if !delay.is_zero() {
             // Slow down this address, because it has made many handshakes without a certificate.
