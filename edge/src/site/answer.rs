@@ -161,7 +161,7 @@ impl Sites {
         }
         let method = parts.method.clone();
         let origin = RequestOrigin::new(socket, &parts.headers, &table.proxies);
-        let head = RequestHead::new(parts);
+        let head = if is_too_large(&parts) { Err(EdgeRefusal::LargeHead) } else { RequestHead::new(parts) };
         let host = head.as_ref().map(|head| canonical_host(head.authority.host())).unwrap_or_default();
         let found = head.and_then(|head| Ok((head, table.find(&host, path)?)));
         let journal = found.as_ref().map_or(&table.unrouted, |(_, route)| &route.journal);
@@ -272,9 +272,15 @@ impl RoutedRequest {
         // Old clients know only 301, but it turns other methods into GET.
         let is_read = matches!(self.head.method, Method::GET | Method::HEAD);
         let status = if is_read { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT };
-        let response = Response::builder().status(status).header(LOCATION, location);
+        let response = Response::builder().status(status).header(LOCATION, location.into_bytes());
         response.body(ReplyBody::default()).map_err(|_| EdgeRefusal::BadPath)
     }
+}
+
+/// hyper checks the size only while a head is incomplete, so a last large read passes its limit.
+fn is_too_large(head: &http::request::Parts) -> bool {
+    let headers: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    headers + head.uri.path_and_query().map_or(0, |it| it.as_str().len()) > crate::upstream::HEAD_BYTES_MAX as usize
 }
 
 fn finish(

@@ -73,7 +73,7 @@ impl AuthGate {
         let host = headers.insert(HOST, self.authority.as_str().parse().ok()?)?;
         headers.insert(FORWARDED_HOST, host);
         headers.insert("x-forwarded-method", head.method.as_str().parse().ok()?);
-        headers.insert("x-forwarded-uri", head.target.as_str().parse().ok()?);
+        headers.insert("x-forwarded-uri", head.target.as_str().as_bytes().try_into().ok()?);
         let authority = self.authority.clone();
         Some(RequestHead { method: Method::GET, authority, target: self.target.clone(), headers, upgrade: None })
     }

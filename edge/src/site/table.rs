@@ -140,7 +140,7 @@ impl SiteTable {
         previous: &Self,
     ) -> Result<Box<RouteRules>, String> {
         let prefix = PathPrefix::of(route);
-        let stripped_prefix = prefix.is_stripped.then(|| prefix.text.parse()).transpose();
+        let stripped_prefix = prefix.is_stripped.then(|| HeaderValue::from_bytes(prefix.text.as_bytes())).transpose();
         let headers = route.headers.iter().map(|(name, value)| {
             added_header(name, value).ok_or_else(|| format!("the header {name:?} cannot be set to this value"))
         });
@@ -191,5 +191,5 @@ impl SiteTable {
 fn added_header(name: &str, value: &str) -> Option<(HeaderName, HeaderValue)> {
     let name: HeaderName = name.parse().ok()?;
     let frames_response = matches!(name.as_str(), "content-length" | "transfer-encoding" | "connection" | "upgrade");
-    (!frames_response).then_some((name, value.parse().ok()?))
+    (!frames_response).then_some((name, value.as_bytes().try_into().ok()?))
 }

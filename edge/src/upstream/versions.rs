@@ -112,7 +112,9 @@ impl RouteVersions {
         let served = |version: &RouteVersion| ServedVersion {
             group: directory.group(&version.upstream),
             number: version.number,
-            stripped_prefix: version.stripped_prefix.parse().ok().filter(|it: &HeaderValue| !it.is_empty()),
+            stripped_prefix: HeaderValue::from_bytes(version.stripped_prefix.as_bytes())
+                .ok()
+                .filter(|it| !it.is_empty()),
             share: version.share.into(),
         };
         let earlier_tasks = versions[EARLIER].tasks.iter().map(|id| tag(id)).collect();

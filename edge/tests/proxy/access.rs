@@ -142,9 +142,9 @@ async fn forward_auth_decides_and_names_the_user() {
             Some(AuthService { upstream: "auth".into(), host: "auth:9000".into(), path: "/check".into() });
     })
     .await;
-    assert_eq!(node.get("/a?b", &[]).await.headers()["location"], "/login");
+    assert_eq!(node.get("/ä?b", &[]).await.headers()["location"], "/login");
     let asked = ["host", "x-forwarded-host", "x-forwarded-uri", "x-forwarded-method"].map(|name| gate.header(name));
-    assert_eq!(asked, ["auth:9000", "shop.test", "/a?b", "GET"]);
+    assert_eq!(asked, ["auth:9000", "shop.test", "/ä?b", "GET"]);
     let headers = [("cookie", "a"), ("remote-user", "root"), ("remote_groups", "admins")];
     assert_eq!(node.get("/", &headers).await.headers()["set-cookie"], "renewed");
     assert_eq!(["remote-user", "remote_groups"].map(|name| program.header(name)), ["ada", ""]);

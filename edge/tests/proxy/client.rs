@@ -107,8 +107,14 @@ impl TestNode {
     pub(crate) async fn get(&self, target: &str, headers: &[(&str, &str)]) -> Response<Bytes> {
         let (host, path) = target.split_at(target.find('/').unwrap());
         let request = Request::get(path).header("host", if host.is_empty() { HOST } else { host });
-        self.send(headers.iter().fold(request, |it, (name, value)| it.header(*name, *value)).body(full("")).unwrap())
-            .await
+        self.send(
+            headers
+                .iter()
+                .fold(request, |it, (name, value)| it.header(*name, value.as_bytes()))
+                .body(full(""))
+                .unwrap(),
+        )
+        .await
     }
 
     pub(crate) async fn write(&self, text: &str) -> TcpStream {

@@ -1,5 +1,6 @@
 //! Malformed, oversized, slow and silent requests.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -106,7 +107,7 @@ async fn silent_connections_are_closed_and_block_nobody() {
     }
     assert_eq!(node.get("/", &[]).await.status(), 200);
     assert!(node.edge.counters().await.unwrap().unwrap().connections < 5000);
-    assert!(node.peak_memory_mib() < 60);
+    assert_matches!(node.peak_memory_mib(), ..60);
     for stream in &mut silent {
         assert_eq!(read_until(stream, "\0").await, "");
     }

@@ -70,7 +70,8 @@ impl TestProgram {
 
     /// Returns the values of a header in the last request.
     pub(crate) fn header(&self, name: &str) -> String {
-        Vec::from_iter(self.last().headers().get_all(name).iter().map(|value| value.to_str().unwrap())).join("|")
+        Vec::from_iter(self.last().headers().get_all(name).iter().map(|it| str::from_utf8(it.as_bytes()).unwrap()))
+            .join("|")
     }
 }
 

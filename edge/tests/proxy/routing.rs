@@ -38,6 +38,7 @@ async fn plain_requests_and_other_names_are_redirected() {
         assert_eq!(response.status(), 301);
         assert_eq!(response.headers()["location"], format!("https://shop.test{port}/a?b"));
     }
+    assert_eq!(node.get("/ä?ö", &[]).await.headers()["location"], "https://shop.test/ä?ö");
     assert_eq!(node.send(post("/", full("a"))).await.status(), 308);
     assert_eq!(collect(node.http2().await.send_request(post("/", full("a")))).await.body(), "a");
 }
@@ -50,11 +51,13 @@ async fn check_of_a_balancer_needs_no_host() {
 
 #[tokio::test]
 async fn route_sets_and_removes_headers_of_responses() {
-    let headers = [("X-Frame-Options".into(), "DENY".into()), ("Task".into(), String::new())];
+    let headers =
+        [("X-Frame-Options".into(), "DENY".into()), ("Task".into(), String::new()), ("Team".into(), "Büro".into())];
     let (node, _program) = TestNode::with(|it| it.routes[0].headers = headers.into()).await;
     let response = node.get("/", &[]).await;
     assert_eq!(response.headers()["x-frame-options"], "DENY");
     assert_eq!(response.headers().get("task"), None);
+    assert_eq!(response.headers()["team"], "Büro");
 }
 
 #[tokio::test]
