@@ -74,7 +74,6 @@ fn application_returns_from_the_other_nodes_after_the_loss_of_its_database() {
     }
     images::prepare();
     let mut site = Site::deploy(Swarm::with(3, 0, serve_api));
-    skep(&site.swarm.machines[0], "backup-target add peers nodes").ok();
     let (clients, notes) = snapshot_under_load(&site);
     let (lost, _) = task_of(&site.swarm, "notes_db");
     let name = site.swarm.machines[lost].hostname.clone();
