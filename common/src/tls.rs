@@ -2,16 +2,31 @@
 
 use std::sync::Arc;
 
+use rcgen::{KeyPair, PKCS_ECDSA_P384_SHA384};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls12_signature, verify_tls13_signature,
+};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
-/// Returns the crypto provider for rustls. It has no post-quantum key exchange.
+/// Returns the crypto provider for rustls. It prefers the post-quantum exchange X25519MLKEM768, whose
+/// share browsers send in their first message.
 #[must_use]
-#[expect(deprecated, reason = "Skep and boringtun need `ring` anyway, and aws-lc would be a second library in C")]
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
+    Arc::new(aws_lc_rs::default_provider())
+}
+
+/// The kinds of keys that [`provider`] can sign with, for messages.
+pub const KEY_KINDS: &str = "RSA with 2,048 to 8,192 bits, P-256, P-384, P-521 or Ed25519";
+
+/// Generates the key of a root, a node or a site. The curve is named here, so that no upgrade of a
+/// library changes it.
+///
+/// # Errors
+/// If the system has no random numbers.
+pub fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)
 }
 
 /// A verifier that accepts the certificate of every server.

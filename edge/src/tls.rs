@@ -6,13 +6,13 @@ use std::sync::{Arc, LazyLock};
 
 use parking_lot::RwLock;
 use ring::digest::{SHA256, digest};
-use rustls::crypto::ring::{Ticketer, sign};
+use rustls::crypto::aws_lc_rs::{Ticketer, sign};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, ServerConnection};
-use skep_common::tls::AnyCertificate;
+use skep_common::tls::{AnyCertificate, KEY_KINDS, generate_key};
 
 use crate::{ChallengeAnswer, EdgeConfig, EdgeError, PEER_NAME, PeerTls, PemIdentity};
 
@@ -32,8 +32,7 @@ fn unusable(host: &str, error: &dyn Error) -> EdgeError {
 fn parse(identity: &PemIdentity) -> TlsResult<Arc<CertifiedKey>> {
     let key = PrivateKeyDer::from_pem_slice(identity.key.0.as_bytes())
         .map_err(|_| "it has no unencrypted private key in PEM format")?;
-    let key = sign::any_supported_type(&key)
-        .map_err(|_| "its key is not of the type RSA (2048 to 4096 bits), P-256, P-384 or Ed25519")?;
+    let key = sign::any_supported_type(&key).map_err(|_| format!("its key is not {KEY_KINDS}"))?;
     let certified = CertifiedKey::new(parse_chain(&identity.chain)?, key);
     certified.keys_match().map_err(|_| "its first certificate is invalid or belongs to another key")?;
     Ok(Arc::new(certified))
@@ -46,7 +45,7 @@ fn parse_chain(text: &str) -> TlsResult<Vec<CertificateDer<'static>>> {
 
 /// Creates a certificate. With a key authorization, it is the answer to TLS-ALPN-01.
 fn self_signed(host: &str, key_authorization: Option<&str>) -> TlsResult<Arc<CertifiedKey>> {
-    let key = rcgen::KeyPair::generate()?;
+    let key = generate_key()?;
     let mut params = rcgen::CertificateParams::new([host.to_owned()])?;
     if let Some(text) = key_authorization {
         let proof = digest(&SHA256, text.as_bytes());

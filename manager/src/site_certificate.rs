@@ -25,7 +25,7 @@ pub(crate) enum SiteCertificateError {
     Encrypted,
     #[error("one of its PEM blocks is damaged or incomplete")]
     Damaged,
-    #[error("its key is not RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519")]
+    #[error("its key is not {}", skep_common::tls::KEY_KINDS)]
     KeyKind,
     #[error("its key does not belong to its certificate")]
     OtherKey,
@@ -83,7 +83,8 @@ pub(crate) fn read(bytes: &[u8], host: &str, now: Moment) -> Result<StoredCertif
     }
     let key = pem_blocks(bytes, "KEY")?.into_iter().find_map(|der| PrivateKeyDer::try_from(der).ok());
     let key = key.ok_or(SiteCertificateError::NoKey)?;
-    let signer = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| SiteCertificateError::KeyKind)?;
+    let signer =
+        rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).map_err(|_| SiteCertificateError::KeyKind)?;
     let has_key = |der: &[u8]| CertifiedKey::new(vec![der.to_vec().into()], signer.clone()).keys_match().is_ok();
     let leaf = all.iter().filter(|it| has_key(it.as_raw())).max_by_key(|it| moment(it.validity().not_after));
     let leaf = leaf.ok_or(SiteCertificateError::OtherKey)?;

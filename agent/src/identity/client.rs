@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use rcgen::{CertificateParams, KeyPair};
+use rcgen::CertificateParams;
+use skep_common::tls::generate_key;
 use skep_proto::model::token::{JoinToken, RootDigest, TokenError};
 use skep_proto::model::{Autolock, Availability, JoinAttempt, NodeDescription, NodeRole};
 use skep_proto::pb;
@@ -201,7 +202,7 @@ fn check_root(address: &str, root: &str, digest: RootDigest) -> Result<(), Ident
 
 /// Creates a new key and a signing request for it, both in PEM. The manager sets the subject.
 fn request() -> Result<(String, String), IdentityError> {
-    let key = KeyPair::generate().map_err(IdentityError::Key)?;
+    let key = generate_key().map_err(IdentityError::Key)?;
     let params = CertificateParams::new(Vec::<String>::new()).map_err(IdentityError::Key)?;
     let csr = params.serialize_request(&key).and_then(|csr| csr.pem()).map_err(IdentityError::Key)?;
     Ok((key.serialize_pem(), csr))

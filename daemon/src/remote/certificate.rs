@@ -74,7 +74,7 @@ fn certified(chain: &[u8], key: &[u8]) -> anyhow::Result<Arc<CertifiedKey>> {
         rustls::Error::InconsistentKeys(_) => {
             anyhow!("the key does not fit; its certificate must be the first in the file")
         }
-        rustls::Error::General(_) => anyhow!("the key must be RSA with 2,048 to 4,096 bits, P-256, P-384 or Ed25519"),
+        rustls::Error::General(_) => anyhow!("the key must be {}", skep_common::tls::KEY_KINDS),
         other => other.into(),
     })
 }

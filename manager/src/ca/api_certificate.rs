@@ -1,7 +1,8 @@
 //! Issues the certificate with which a manager serves remote users of the API.
 
-use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose};
+use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyUsagePurpose};
 pub use skep_api::proof::API_NAME;
+use skep_common::tls::generate_key;
 use skep_proto::model::{Cluster, Moment};
 
 use super::certificate::{Root, set_validity};
@@ -22,7 +23,7 @@ pub fn issue(cluster: &Cluster, names: &[String], now: Moment) -> Result<(String
     params.use_authority_key_identifier_extension = true;
     set_validity(&mut params, root.life, now);
     let issuer = root.issuer().map_err(CaError::Root)?;
-    let key = KeyPair::generate().map_err(CaError::Key)?;
+    let key = generate_key().map_err(CaError::Key)?;
     let signed = params.signed_by(&key, &issuer).map_err(failed)?;
     Ok((signed.pem() + root.chain + &cluster.root_certificate, key.serialize_pem()))
 }

@@ -2,9 +2,9 @@
 
 pub mod rotation;
 
-use rcgen::KeyPair;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
+use skep_common::tls::generate_key;
 use skep_proto::model::{
     Autolock, Availability, Cluster, ClusterEpoch, ClusterId, ClusterSpec, FeatureLevel, JoinToken, ManagerStatus,
     Meta, Moment, Node, NodeDescription, NodeId, NodeRole, NodeSpec, NodeState, NodeStatus, RootDigest, TokenSecret,
@@ -130,7 +130,7 @@ fn expires_soon(certificate: &str, now: Moment) -> bool {
 }
 
 pub(crate) fn generate_cluster(spec: ClusterSpec, now: Moment) -> Result<Cluster, CaError> {
-    let key = KeyPair::generate().map_err(CaError::Key)?;
+    let key = generate_key().map_err(CaError::Key)?;
     let root_certificate = sign_root(&key, now)?;
     let digest = token::digest(&root_certificate).expect("it was just signed");
     Ok(Cluster {
@@ -157,7 +157,7 @@ pub(crate) fn generate_cluster(spec: ClusterSpec, now: Moment) -> Result<Cluster
 /// # Errors
 /// If a key cannot be generated.
 pub(crate) fn generate_root() -> Result<(String, String), CaError> {
-    let key = KeyPair::generate().map_err(CaError::Key)?;
+    let key = generate_key().map_err(CaError::Key)?;
     Ok((sign_root(&key, sys::now())?, key.serialize_pem()))
 }
 
@@ -168,7 +168,7 @@ pub(crate) fn generate_token(digest: RootDigest) -> String {
 }
 
 fn generate_identity(cluster: &Cluster, node: NodeId, now: Moment) -> Result<NodeIdentity, CaError> {
-    let key = KeyPair::generate().map_err(CaError::Key)?.serialize_pem();
+    let key = generate_key().map_err(CaError::Key)?.serialize_pem();
     let subject = Subject { node, role: NodeRole::Manager, cluster: cluster.id };
     let certificate = sign_for_key(&Root::of(cluster), &key, subject, now)?;
     Ok(NodeIdentity { node, cluster: cluster.id, certificate, key, root: cluster.root_certificate.clone() })

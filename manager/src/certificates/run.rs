@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rcgen::KeyPair;
+use skep_common::tls::generate_key;
 use skep_proto::chain::chain;
 use skep_proto::model::Moment;
 use skep_proto::pb::CertificateUpdate;
@@ -96,7 +96,7 @@ async fn keep_certificates(store: &Store, clock: &Arc<Mutex<PlanningClock>>, tas
 
 /// Proposes the next change of the records. Returns whether there was one.
 async fn update_records(store: &Store, default_directory: &str, now: Moment) -> bool {
-    let planner = RecordPlanner::new(&store.read(), now, KeyPair::generate);
+    let planner = RecordPlanner::new(&store.read(), now, generate_key);
     let planned = planner.plan(default_directory);
     let update =
         planned.inspect_err(|error| tracing::error!(%error, "the internal CA cannot sign")).unwrap_or_default();

@@ -11,7 +11,7 @@ use rustls::{AlertDescription, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::algorithms::signing_key;
+use super::algorithms::PROVIDER;
 use super::verifier::public_key;
 use crate::registry::error::causes;
 
@@ -41,7 +41,7 @@ pub(super) fn read_pair(path: &Path) -> io::Result<Arc<CertifiedKey>> {
     let first = chain.first().ok_or_else(|| io::Error::other("it contains no certificate in PEM format"))?;
     let key = PrivateKeyDer::from_pem_file(path.with_extension("key"));
     let key = key.map_err(|_| io::Error::other("its .key file contains no unencrypted key in PEM format"))?;
-    let key = signing_key(key).map_err(io::Error::other)?;
+    let key = PROVIDER.key_provider.load_private_key(key).map_err(io::Error::other)?;
     // The same check in rustls refuses version 1 of X.509, which `openssl x509 -req` writes.
     if key.public_key() != Some(public_key(first).map_err(io::Error::other)?) {
         return Err(io::Error::other("its .key file contains the key of another certificate"));

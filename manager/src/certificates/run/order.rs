@@ -10,6 +10,7 @@ use instant_acme::{
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
+use skep_common::tls::generate_key;
 use skep_proto::model::Moment;
 use skep_proto::model::route::is_public_wildcard;
 use skep_proto::pb::{AcmeAccount, AcmeChallenge, AcmeOrder, AcmeSettings, NameReach, StoredCertificate};
@@ -138,7 +139,7 @@ impl HostErrand {
         };
         let stored = AcmeOrder {
             url: order.url().to_owned(),
-            key: KeyPair::generate()?.serialize_pem(),
+            key: generate_key()?.serialize_pem(),
             origin: self.choice.origin.clone(),
             challenge: None,
             started_at: self.now().0,
