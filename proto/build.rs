@@ -148,7 +148,7 @@ fn derived_fields(message: &MessageDescriptor) -> Option<String> {
 }
 
 /// The numbers of the fields that need the newest feature level.
-const NEW_NUMBERS: std::ops::Range<u32> = 950..1000;
+const NEW_NUMBERS: std::ops::Range<u32> = 300..350;
 
 /// Returns the tables of `NewFields`. A streamed request is never read whole, so it cannot have such fields.
 fn new_fields_table(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {

@@ -347,7 +347,6 @@ impl NodeMachine {
             description: Some((&self.description).into()),
             address: self.address.clone(),
             epoch: self.session.epoch().0,
-            measures_usage: true,
             is_copy: self.copy_notice.is_some(),
             managers: self.session.managers().to_vec(),
             running_tasks: self.worker.running().map(|task| task.to_bytes()).collect(),

@@ -81,7 +81,7 @@ async fn follow_routes(channel: Channel, known: &Mutex<pb::KnownRoutes>) -> Resu
             };
         }
         if generation != 0 {
-            let report = Some(pb::EdgeReport { generation, has_site_options: true, ..Default::default() });
+            let report = Some(pb::EdgeReport { generation, ..Default::default() });
             reports.send_replace(pb::EdgeReply { report, ..Default::default() });
         }
     }

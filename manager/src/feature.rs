@@ -27,9 +27,6 @@ pub const OLDEST: FeatureLevel = FeatureLevel::LAST_RELEASE;
 /// The newest level that this version supports.
 pub const NEWEST: FeatureLevel = FeatureLevel::NEWEST;
 
-/// The level of version 0.5. Its fields have the numbers 950 to 999 in their messages.
-pub(crate) const SAFE_DEFAULTS: FeatureLevel = FeatureLevel(8);
-
 /// The feature levels of one manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ManagerLevels {
@@ -119,15 +116,15 @@ mod tests {
     #[test]
     fn both_peers_must_support_the_current_feature_level() {
         for (own, other, refusal) in [
-            (levels(7, 8), levels(7, 7), ""),
-            (levels(7, 7), levels(7, 8), ""),
-            (levels(8, 8), levels(7, 8), ""),
-            (levels(8, 8), levels(0, 8), ""),
-            (levels(3, 8), levels(3, 8), ""),
-            (levels(8, 8), levels(7, 7), "its skep is too old for feature level 8"),
-            (levels(6, 8), levels(6, 6), "its skep is too old for feature level 7"),
-            (levels(0, 8), ManagerLevels::from(None), "its skep is too old for feature level 7"),
-            (levels(7, 7), levels(8, 8), "install the newer version that the other managers run"),
+            (levels(8, 9), levels(8, 8), ""),
+            (levels(8, 8), levels(8, 9), ""),
+            (levels(9, 9), levels(8, 9), ""),
+            (levels(9, 9), levels(0, 9), ""),
+            (levels(3, 9), levels(3, 9), ""),
+            (levels(9, 9), levels(8, 8), "its skep is too old for feature level 9"),
+            (levels(7, 9), levels(7, 7), "its skep is too old for feature level 8"),
+            (levels(0, 9), ManagerLevels::from(None), "its skep is too old for feature level 8"),
+            (levels(8, 8), levels(9, 9), "install the newer version that the other managers run"),
         ] {
             let found = check_peer(own, other).err().map(|error| error.to_string()).unwrap_or_default();
             assert!(found.contains(refusal) && found.is_empty() == refusal.is_empty(), "{own:?}, {other:?}: {found}");

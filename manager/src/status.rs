@@ -306,9 +306,7 @@ impl From<AccessError> for Status {
             AccessError::Write(error) => propose_code(error),
             AccessError::NoContainer { .. } => Code::OutOfRange,
             AccessError::Full { .. } | AccessError::TooFrequent => Code::ResourceExhausted,
-            AccessError::Node { failure: NodeFailure::Old(_) | NodeFailure::Refused(_), .. } => {
-                Code::FailedPrecondition
-            }
+            AccessError::Node { failure: NodeFailure::Refused(_), .. } => Code::FailedPrecondition,
             AccessError::Node { .. } | AccessError::Broken => Code::Unavailable,
         };
         status(code, &error)

@@ -1,6 +1,6 @@
 //! Finds the fields that the last release does not know. Its programs would skip them without a word.
 //!
-//! These fields have the numbers 950 to 999, and `build.rs` writes a table of them. So a new setting
+//! These fields have the numbers 300 to 349, and `build.rs` writes a table of them. So a new setting
 //! needs no check of its own.
 
 use prost::Message;

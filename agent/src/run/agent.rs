@@ -61,7 +61,6 @@ impl AgentConfig {
             description.hostname.clone_from(hostname);
         }
         description.engine_version.clone_from(&self.version);
-        description.reported_protocol = skep_proto::model::FeatureLevel::NEWEST.0;
         // The labels of the executor say what the node can do, so no option replaces them.
         description.engine_labels = self.labels.clone().into_iter().chain(description.engine_labels).collect();
         description.data_path_address = self.data_path_address;

@@ -16,7 +16,6 @@ use crate::connect::Daemon;
 use crate::error::{CommandError, all};
 use crate::exit::Exit;
 use crate::network::faults;
-use crate::output::print_to_stderr;
 
 /// The nodes open their data path only while the swarm publishes a port. This service has a port, but
 /// no task. If a command is interrupted, the next one removes the service.
@@ -34,16 +33,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(15);
 /// Tests the ports between each of these machines, which come with their node ids, and the other nodes.
 pub(super) async fn test(swarm: &Daemon, added: &[(Login, Vec<u8>)], limit: Duration) -> anyhow::Result<()> {
     let nodes = until(limit, || nodes::list(swarm)).await?;
-    let (old, new): (Vec<_>, Vec<_>) =
-        nodes.iter().filter(|it| it.is_up).partition(|it| it.version.starts_with("0.4."));
-    if old.len() + new.len() < 2 {
+    if nodes.iter().filter(|it| it.is_up).count() < 2 {
         return Ok(());
-    }
-    if !old.is_empty() && !new.is_empty() {
-        return print_to_stderr(
-            "WARNING: the ports between the nodes are not tested, because only some of them run 0.4; run `skep swarm \
-             upgrade`, and then this command again",
-        );
     }
     let request = pb::CreateServiceRequest { spec: Some(Box::new(spec())), ..Default::default() };
     match despite_election(|| async { swarm.control().create_service(request.clone()).await }).await? {

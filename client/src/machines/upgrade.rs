@@ -9,7 +9,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use clap::Args;
 use semver::Version;
 use skep_common::terminal::quote;
-use skep_proto::pb::{self, VolumeMovePhase as Phase};
+use skep_proto::pb;
 
 use super::files::{ProgramFlags, ProgramKind, Programs};
 use super::login::{Login, on_machine, parse_machine, with_result};
@@ -34,8 +34,8 @@ const STABLE_AFTER_MS: u64 = 600_000;
 const GRACE_MS_MIN: u64 = 20_000;
 
 /// The oldest release that works beside this one, as its major and minor number, and its feature level.
-const OLDEST_PEER: (u64, u64) = (0, 4);
-const OLDEST_PEER_LEVEL: u32 = 7;
+const OLDEST_PEER: (u64, u64) = (0, 5);
+const OLDEST_PEER_LEVEL: u32 = 8;
 
 /// Flags of `swarm upgrade`.
 #[derive(Args, Clone, Debug)]
@@ -95,32 +95,8 @@ impl SwarmUpgrade<'_> {
         let (checked, errors) = split_results(results);
         all(errors)?;
         let mut due: Vec<NodeMachine> = checked.into_iter().flatten().collect();
-        // Once the versions differ, only the rest of the upgrade lets them continue.
-        let is_first = !due.is_empty() && nodes.windows(2).all(|pair| pair[0].version == pair[1].version);
-        if is_first && self.require_settled_data().await.is_err() {
-            print("Waiting for the moves and restores of volumes.\n")?;
-            until(self.flags.timeout, || self.require_settled_data()).await?;
-        }
         due.sort_by_key(|target| nodes.iter().position(|node| target.id.as_ref() == Some(&node.id)));
         Ok(due)
-    }
-
-    /// Fails during a move or a restore, which stands still between nodes of two versions.
-    async fn require_settled_data(&self) -> anyhow::Result<()> {
-        let moves = self.swarm.daemon.volumes().list_volume_moves(pb::ListVolumeMovesRequest {}).await?;
-        for it in moves.into_inner().moves.into_iter().filter_map(|entry| entry.state) {
-            let has_ended = it.phase() == Phase::Failed || (it.phase() == Phase::Committed && it.is_target_done);
-            ensure!(has_ended, "upgrade: {} is being moved; try again when it has arrived", it.volumes.join(", "));
-        }
-        // A leader of 0.4 lists no restores, but the tasks that one has stopped say so.
-        let request = pb::ListTasksRequest { only_live: true, ..Default::default() };
-        for entry in collect(self.swarm.daemon.control().list_tasks(request).await?.into_inner()).await? {
-            let reason = entry.task.and_then(|task| task.status).unwrap_or_default().error;
-            let waits =
-                ["restore", "recovery"].iter().any(|event| reason.starts_with(&format!("waits for the {event} of")));
-            ensure!(!waits, "upgrade: {} {reason}; try again when it runs", entry.service_name);
-        }
-        Ok(())
     }
 
     /// Names each node that cannot work beside this version, and each manager that holds the feature level too low.
@@ -130,8 +106,8 @@ impl SwarmUpgrade<'_> {
         if !old.is_empty() {
             let names = Vec::from_iter(old.iter().map(|node| format!("{} ({})", node.name, node.version))).join(", ");
             errors.push(anyhow!(
-                "upgrade: this version does not work beside nodes before 0.4.0: {names}; first run `skep swarm \
-                 upgrade` with the skep of 0.4.0, or replace skep by hand and restart all managers at once; `skep node rm` \
+                "upgrade: this version does not work beside nodes before 0.5.0: {names}; first run `skep swarm \
+                 upgrade` with the skep of 0.5.0, or replace skep by hand and restart all managers at once; `skep node rm` \
                  removes a node that is gone"
             ));
         }
@@ -386,9 +362,9 @@ mod tests {
     fn only_nodes_before_the_last_release_are_too_old() {
         for (version, expected) in [
             ("0.1.0", true),
-            ("0.3.9", true),
-            ("0.4.0-rc.1", false),
-            ("0.4.0", false),
+            ("0.4.9", true),
+            ("0.5.0-rc.1", false),
+            ("0.5.0", false),
             ("0.10.0", false),
             ("1.0.0", false),
             ("", false),

@@ -135,7 +135,7 @@ struct FollowerWork {
 impl FollowerWork {
     /// Reports the heads, and starts the steps that the leader orders. Returns the pause before the next look.
     async fn look(&mut self, round: &FollowerRound) -> Result<Duration, Status> {
-        let mut listing = pb::BranchListing { asked: round.follower.asked, is_concurrent: true, ..Default::default() };
+        let mut listing = pb::BranchListing { asked: round.follower.asked, ..Default::default() };
         let mut pause = LOOK_PERIOD;
         let heads = self.list(round, &mut listing).await.unwrap_or_else(|error| {
             pause = pause_after(&error.to_string());

@@ -12,7 +12,6 @@ use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupTargetMode};
 
 use super::targets;
-use crate::feature;
 use crate::store::{Change, State};
 
 /// Time between two snapshots on other nodes, while they are cheap.
@@ -40,7 +39,7 @@ pub(super) fn period(status: &pb::RepositoryStatus) -> Duration {
 /// because each draw of a seed reveals the others.
 pub(super) fn plan(state: &State, now: Moment, mut seed: Seed, mut secret: Seed) -> Vec<Change> {
     let Some(cluster) = state.cluster() else { return Vec::new() };
-    if state.feature_level() < feature::SAFE_DEFAULTS || state.trial_reach().is_some() {
+    if state.trial_reach().is_some() {
         return Vec::new();
     }
     let has_two_ready = state.nodes().filter(|node| node.has_contact()).nth(1).is_some();

@@ -64,9 +64,9 @@ fn is_plain_volume(spec: &ServiceSpec, source: &str, path: &str) -> bool {
 }
 
 /// Returns whether a written mount is of a kind that gets snapshots.
-pub(super) fn is_coverable(state: &State, spec: &ServiceSpec, source: &str, path: &str) -> bool {
+pub(super) fn is_coverable(spec: &ServiceSpec, source: &str, path: &str) -> bool {
     if is_path(source) {
-        return host_paths::is_data(state, spec, source, path);
+        return host_paths::is_data(spec, source, path);
     }
     is_plain_volume(spec, source, path)
 }
@@ -79,7 +79,7 @@ fn has_had_files(state: &State, claim: &DataClaim) -> bool {
 /// Returns the copies that should have snapshots.
 pub(super) fn covered(state: &State) -> BTreeMap<DataId, CoveredCopy<'_>> {
     let mut all = BTreeMap::<DataId, CoveredCopy<'_>>::new();
-    for copy in written_copies(state).filter(|it| is_coverable(state, it.spec, &it.claim.source, &it.claim.target)) {
+    for copy in written_copies(state).filter(|it| is_coverable(it.spec, &it.claim.source, &it.claim.target)) {
         copy.add_to(&mut all);
     }
     for copy in state.services().filter(|it| !it.removing).flat_map(|it| read_copies(state, it)) {
@@ -388,14 +388,14 @@ pub(crate) fn plan_notices(state: &State, (id, spec): (ServiceId, &ServiceSpec),
         let (held, targets): (Vec<_>, Vec<_>) =
             targets.into_iter().partition(|it| super::own_storage::holds(state, &source, &it.name));
         let is_shared = state.data_holders(&source).any(|(_, kind)| kind == DataKind::Shared);
-        let is_other_path = is_path(&source) && !host_paths::is_data(state, spec, &source, path);
+        let is_other_path = is_path(&source) && !host_paths::is_data(spec, &source, path);
         let obstacles = [
             (
                 is_other_path && is_config_file(&source, path),
                 "it is a configuration file on the host (add `:ro` to its mount)",
             ),
             (is_other_path, "it is a host path (add `:ro` if it is only read, or put the data into a named volume)"),
-            (is_shared || !is_coverable(state, spec, &source, path), "it has mount options, or is on shared storage"),
+            (is_shared || !is_coverable(spec, &source, path), "it has mount options, or is on shared storage"),
             (targets.is_empty() && !held.is_empty(), "it holds the files of its target"),
             (targets.is_empty(), "it has no target (see `skep backup-target add --help`)"),
             (
@@ -427,7 +427,7 @@ fn uncovered(state: &State) -> Vec<&DataClaim> {
     let lacks = |claim: &&DataClaim| {
         let spec = state.claimant(claim).map(|service| &service.spec);
         let spec = spec.filter(|spec| claim.is_filled() && policy_at(spec, &claim.target).mode != CaptureMode::Off);
-        spec.is_some_and(|spec| claim.is_shared || !is_coverable(state, spec, &claim.source, &claim.target))
+        spec.is_some_and(|spec| claim.is_shared || !is_coverable(spec, &claim.source, &claim.target))
     };
     state.claims().iter().map(|it| &**it).filter(|it| !is_config_file(&it.source, &it.target)).filter(lacks).collect()
 }

@@ -9,14 +9,13 @@ use skep_proto::model::mount::clean_path;
 use skep_proto::model::{MountKind, NodeId, ServiceSpec};
 
 use crate::data::overlap::holds_state;
-use crate::feature;
 use crate::store::{DataClaim, State};
 
 /// The folders of container engines. Monitoring tools mount them at the same place, like those of a database.
 const ENGINE_FOLDERS: [&str; 4] = ["/var/lib/docker", "/var/lib/containerd", "/var/lib/kubelet", "/var/lib/skep"];
 
 /// Returns whether the bind mount at `target` is a relative path, is at the directory of a database, or has settings.
-pub(super) fn is_data(state: &State, spec: &ServiceSpec, source: &str, target: &str) -> bool {
+pub(super) fn is_data(spec: &ServiceSpec, source: &str, target: &str) -> bool {
     let mount = spec.task.container.mounts.iter().find(|it| it.target == target);
     let mut relative = spec.labels.get(PROJECT_DATA_LABEL).into_iter().flat_map(|list| list.split(':'));
     let is_meant = relative.any(|it| clean_path(it) == clean_path(target))
@@ -24,7 +23,6 @@ pub(super) fn is_data(state: &State, spec: &ServiceSpec, source: &str, target: &
         || spec.task.container.has_database_at(target)
         || spec.labels.contains_key(&policy_label(target));
     is_meant
-        && state.feature_level() >= feature::SAFE_DEFAULTS
         && mount.is_some_and(|it| matches!(it.kind, MountKind::Bind(_)) && !it.read_only)
         && !ENGINE_FOLDERS.iter().any(|it| Path::new(source).starts_with(it) || Path::new(it).starts_with(source))
 }

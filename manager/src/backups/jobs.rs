@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use skep_proto::model::backup_policy::split_command;
 use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
-use skep_proto::model::{FeatureLevel, Moment, NodeId, NodeState, Seed};
+use skep_proto::model::{Moment, NodeId, NodeState, Seed};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
 
 use super::rebind;
-use crate::feature;
 use crate::requests::Handover;
 use crate::store::{Change, State};
 
@@ -116,8 +115,6 @@ fn obstacle(state: &State, job: &pb::BackupJob, silent: &BTreeSet<String>) -> Op
         is_lost.then(|| format!("node {host} has lost the restored copy; mount its disk, and repeat the restore"))
     } else if state.node(job.node_id()).is_none_or(|node| node.status.state == NodeState::Down) {
         Some(format!("node {host} is down or was removed"))
-    } else if let Some(gap) = state.node(job.node_id()).and_then(|node| node.description.version_gap()) {
-        Some(format!("node {host} {gap}"))
     } else if let Some(node) = returned.filter(|_| matches!(job.phase(), Phase::Queued | Phase::Running)) {
         Some(format!("node {} has returned, so its services keep their newer data", node.description.hostname))
     } else if super::unattended::is_withdrawn(state, job) {
@@ -146,7 +143,7 @@ pub(super) fn ended(state: &State, mut job: pb::BackupJob, now: Moment) -> Vec<C
             let is_same = |it: &pb::BackupTarget| it.name == status.target && it.writer == writer;
             let result = volume.repositories.iter().find(|it| it.target.as_ref().is_some_and(is_same));
             if let Some(result) = result {
-                update_status(status, &job, result, state.feature_level(), now);
+                update_status(status, &job, result, now);
             }
         }
         if record != *stored {
@@ -164,13 +161,7 @@ pub(super) fn ended(state: &State, mut job: pb::BackupJob, now: Moment) -> Vec<C
     changes
 }
 
-fn update_status(
-    status: &mut pb::RepositoryStatus,
-    job: &pb::BackupJob,
-    result: &pb::JobRepository,
-    level: FeatureLevel,
-    now: Moment,
-) {
+fn update_status(status: &mut pb::RepositoryStatus, job: &pb::BackupJob, result: &pb::JobRepository, now: Moment) {
     let error = if result.error.is_empty() { job.error.clone() } else { result.error.clone() };
     match job.kind() {
         Kind::Snapshot if error.is_empty() => {
@@ -179,7 +170,7 @@ fn update_status(
             }
             // Only the target `nodes` has a holder. Its first snapshot says nothing about the cost of the next.
             let is_incremental = status.saved_at > 0 && status.tried_at > 0 && status.holder == result.holder;
-            let is_measured = is_incremental && !result.holder.is_empty() && level >= feature::SAFE_DEFAULTS;
+            let is_measured = is_incremental && !result.holder.is_empty();
             *status = pb::RepositoryStatus {
                 work_ms: if is_measured { now.0.saturating_sub(job.started_at) } else { 0 },
                 added_bytes: if is_measured { result.added_bytes } else { 0 },

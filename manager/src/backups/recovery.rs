@@ -14,7 +14,6 @@ use super::losses::is_empty;
 use super::rebind::{data_id, is_dispensable, left_behind, rebound};
 use super::restore::RestoreDraft;
 use crate::data::rebind::rebind;
-use crate::feature;
 use crate::requests::{FreeDisks, lookup};
 use crate::store::{Change, DataClaim, ObservedStatus, State};
 
@@ -75,9 +74,9 @@ impl LostNode {
     }
 
     /// Returns the mark for the restores that recover this node.
-    fn cause(&self, state: &State, seed: &mut Seed) -> Option<pb::RecoveryCause> {
+    fn cause(&self, state: &State, seed: &mut Seed) -> pb::RecoveryCause {
         let node = self.ids.iter().find_map(|id| state.node(*id));
-        (state.feature_level() >= feature::SAFE_DEFAULTS).then(|| pb::RecoveryCause {
+        pb::RecoveryCause {
             node_id: node.map(|it| it.id.to_string()).unwrap_or_default(),
             node_name: self.name.clone(),
             lost_at: node
@@ -85,7 +84,7 @@ impl LostNode {
                 .or(self.claims(state).first().map(|it| it.lost_at))
                 .map_or(0, |it| it.0),
             attempt: self.stack.as_ref().map(|_| format!("{:016x}", seed.draw() >> 64)).unwrap_or_default(),
-        })
+        }
     }
 
     /// Says how long the replacements of single writers still wait.
@@ -159,7 +158,7 @@ impl RecoveryDraft<'_> {
             plan.services.push(name.to_string());
         }
         plan.notices.extend(self.node.fence_notice(self.state, self.now));
-        let cause = self.node.cause(self.state, &mut seed);
+        let cause = Some(self.node.cause(self.state, &mut seed));
         plan.jobs.iter_mut().filter(|job| job.version == 0).for_each(|job| job.recovery.clone_from(&cause));
         (plan, empty)
     }

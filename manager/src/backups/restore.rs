@@ -69,10 +69,7 @@ impl RestoreDraft<'_> {
 
     /// Returns the job on the node whose data it replaces, or else on the best one with room for the tasks and files.
     fn best_job(&self, first: &pb::VolumeSnapshot, seed: &mut Seed) -> Result<pb::BackupJob, String> {
-        let results = self.nodes(first)?.into_iter().map(|node| match node.description.version_gap() {
-            Some(gap) => Err(format!("node {} {gap}", node.description.hostname)),
-            None => self.job_on(node, first, seed),
-        });
+        let results = self.nodes(first)?.into_iter().map(|node| self.job_on(node, first, seed));
         let (jobs, refusals): (Vec<_>, Vec<_>) = results.partition(Result::is_ok);
         let rank = |job: &pb::BackupJob| {
             let node = job.node_id();

@@ -12,7 +12,6 @@ use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, update_rec
 use super::jobs::{ended, job_repository, new_job, put};
 use super::run::TRANSACTIONS_MAX;
 use super::{SnapshotError, automatic, holders, host_paths, lost_copies, retention, safety};
-use crate::feature;
 use crate::store::{Change, State};
 
 /// A node gets no scheduled job while it has this many. The volume that has waited longest is next.
@@ -163,7 +162,7 @@ fn is_due_on_nodes(
     if group.iter().any(fails) || node.is_some_and(|it| holders::is_awaited(state, it, &status.holder, now)) {
         return false;
     }
-    let is_frequent = copy.policy.schedule.is_none() && state.feature_level() >= feature::SAFE_DEFAULTS;
+    let is_frequent = copy.policy.schedule.is_none();
     is_due(status, &copy.policy, now)
         || (is_frequent && node.is_some() && now.since(Moment(status.saved_at)) >= automatic::period(status))
         || node.is_some_and(|it| holders::must_change(state, it, &status.holder, now))

@@ -23,7 +23,6 @@ use super::recovery::{LostNode, longest_fence};
 use super::removal::CANCELLED;
 use super::schedule::overdue_after;
 use crate::data::DataView;
-use crate::feature::SAFE_DEFAULTS;
 use crate::store::{DataClaim, State};
 
 /// With fewer managers, the loss of one leaves no leader to recover anything.
@@ -72,8 +71,7 @@ pub(super) enum Hold {
 /// Returns the stacks with the label whose services wait for a node that is down.
 pub(super) fn lost_stacks(state: &State) -> Vec<LostStack<'_>> {
     let mut all = Vec::new();
-    let is_able = state.feature_level() >= SAFE_DEFAULTS;
-    for node in state.nodes().filter(|node| is_able && node.status.state == NodeState::Down) {
+    for node in state.nodes().filter(|node| node.status.state == NodeState::Down) {
         let claimants = state.claims().on_node(node.id).filter_map(|claim| state.claimant(claim));
         let asking = claimants.filter_map(|it| Some((stack_of(&it.spec.labels)?, recover_after(&it.spec.labels)?)));
         // The longest time of a stack is the last one.
@@ -215,7 +213,7 @@ impl<'a> LostStack<'a> {
 pub(crate) fn recovery_outlook(state: &State, id: ServiceId, spec: &ServiceSpec) -> Option<String> {
     let mut written = Vec::from_iter(DataView::of_spec(state, id, spec).written_targets());
     written.retain(|(_, path)| policy_at(spec, path).mode != CaptureMode::Off);
-    if let Some((mount, _)) = written.iter().find(|(mount, path)| !is_coverable(state, spec, &mount.source, path)) {
+    if let Some((mount, _)) = written.iter().find(|(mount, path)| !is_coverable(spec, &mount.source, path)) {
         return Some(format!(
             "the stack still waits for a person, because {} gets no snapshots; add `:ro` or `x-skep: {{backup: false}}` \
              to its mount, or use a named volume",

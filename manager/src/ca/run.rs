@@ -77,9 +77,7 @@ impl InitialCluster {
         let now = sys::now();
         let (lock, feature_level) = (new.lock.clone(), new.feature_level);
         let mut cluster = Cluster { lock, feature_level, ..generate_cluster(new.spec, now)? };
-        if feature_level >= crate::feature::SAFE_DEFAULTS {
-            cluster.spec.encryption = skep_proto::pb::DataPathEncryption::On;
-        }
+        cluster.spec.encryption = skep_proto::pb::DataPathEncryption::On;
         let node = NodeId::new(sys::random_bits());
         let identity = generate_identity(&cluster, node, now)?;
         let node = manager_node(&identity, new.description.clone(), new.availability, "created the swarm");

@@ -6,12 +6,11 @@
 use skep_proto::model::{Cluster, Node, NodeState};
 use skep_proto::pb::{DataPathEncryption, TunnelUse};
 
-use crate::feature;
 use crate::store::{Change, ClusterLoad, State};
 
 pub(super) fn tunnel_use(state: &State) -> TunnelUse {
     match state.cluster().map(|cluster| cluster.spec.encryption) {
-        _ if !state.networks().has_public_node() || state.feature_level() < feature::SAFE_DEFAULTS => TunnelUse::Chosen,
+        _ if !state.networks().has_public_node() => TunnelUse::Chosen,
         Some(DataPathEncryption::On) => TunnelUse::All,
         Some(DataPathEncryption::Unspecified) => TunnelUse::Tested,
         Some(DataPathEncryption::Off) | None => TunnelUse::Chosen,
@@ -21,7 +20,7 @@ pub(super) fn tunnel_use(state: &State) -> TunnelUse {
 /// Returns the change that turns the encryption on, once this cuts no connection.
 pub(crate) fn plan(state: &State, load: &ClusterLoad) -> Option<Change> {
     let cluster = state.cluster()?;
-    if cluster.spec.encryption != DataPathEncryption::Unspecified || state.feature_level() < feature::SAFE_DEFAULTS {
+    if cluster.spec.encryption != DataPathEncryption::Unspecified {
         return None;
     }
     let index = state.networks();

@@ -14,7 +14,6 @@ use super::facts::{PREVIEW_LABEL, changes_for, may_deploy, released_at, revision
 use super::pause::{is_held, pause_of};
 use super::steps::restart;
 use super::{login, release, variables};
-use crate::feature::SAFE_DEFAULTS;
 use crate::requests::ApiError;
 use crate::stack::deploy::deploy;
 use crate::stack::{StackTransaction, recorded_specs, source_of};
@@ -129,7 +128,7 @@ pub(crate) fn record(
     let Some((follower, entry)) = stack.and_then(|stack| followed(state, &stack.name)) else { return planned };
     let next = edited(follower, entry, |own| {
         release::admit(state, own, request, now);
-        if state.feature_level() >= SAFE_DEFAULTS && !planned.plan.undone.is_empty() {
+        if !planned.plan.undone.is_empty() {
             own.undone.clone_from(&planned.plan.undone);
         }
         if let Some(Change::ChangeStack { id, .. }) = planned.changes.last()

@@ -9,7 +9,6 @@ use skep_proto::pb::{self, FollowState, FollowedStack, StackOrigin, StackState};
 use super::pause::pause_of;
 use super::release::wait_of;
 use super::variables::{names_in, unreleased};
-use crate::feature::SAFE_DEFAULTS;
 use crate::stack::{changes_since, has_tasks_of, source_of};
 use crate::store::{Change, State};
 
@@ -26,9 +25,6 @@ pub(super) fn newest_revision(state: &State, stack: &str) -> u64 {
 
 /// Returns the time at which a user has taken one service out of the follower's last release, with `service rollback`.
 pub(super) fn service_rollback(state: &State, entry: &FollowedStack) -> Option<Moment> {
-    if state.feature_level() < SAFE_DEFAULTS {
-        return None;
-    }
     let newest = revisions(state, &entry.stack).last().filter(|it| it.state() == StackState::Completed)?;
     let since = Moment(entry.release.as_ref()?.at.max(newest.created_at));
     let began = |service: &Service| {

@@ -11,7 +11,6 @@ use skep_proto::pb::{self, FollowState, FollowedStack, StackOrigin};
 use super::FollowError;
 use super::facts::{is_replaced, newest_revision, own_revision, revisions, running_commit, service_rollback};
 use super::steps::{queue, restart};
-use crate::feature::SAFE_DEFAULTS;
 use crate::stack::changes_since;
 use crate::store::State;
 
@@ -55,9 +54,7 @@ pub(super) fn is_held(state: &State, follower: &pb::Follower, entry: &FollowedSt
 pub(super) fn enforce(state: &State, follower: &mut pb::Follower) {
     for place in 0..follower.stacks.len() {
         let entry = &follower.stacks[place];
-        if let Some(pause) = by_rollback(state, follower, entry)
-            && state.feature_level() >= SAFE_DEFAULTS
-        {
+        if let Some(pause) = by_rollback(state, follower, entry) {
             follower.pauses.entry(entry.stack.clone()).or_insert(pause);
         }
         if !entry.is_open() || own_revision(state, entry).is_some() {
@@ -84,9 +81,7 @@ pub(super) fn resume(state: &State, follower: &mut pb::Follower, name: &str, now
     follower.pauses.retain(|paused, _| !means_all && paused != name);
     for entry in follower.stacks.iter_mut().filter(|it| !is_ending(it) && (means_all || it.stack == name)) {
         let (newest, last) = (newest_revision(state, &entry.stack), entry.release.get_or_insert_default());
-        if state.feature_level() >= SAFE_DEFAULTS {
-            last.resumed_at = now.0;
-        }
+        last.resumed_at = now.0;
         if last.revision != newest {
             (last.revision, last.commit) = (newest, String::new());
         }
@@ -124,14 +119,14 @@ pub(super) fn release_settings(state: &State, follower: &mut pb::Follower, name:
         let needs_head = !(is_chosen || (has_failed && new == NewSettings::Variables));
         match running {
             _ if needs_head || head.commit.is_empty() || (runs_head && !is_paused) => queue_head(state, entry),
-            Some(commit) if state.feature_level() >= SAFE_DEFAULTS => {
+            Some(commit) => {
                 head.is_due &= !runs_head;
                 (entry.commit, entry.head) = (commit, Some(head));
                 (entry.author, entry.subject) = Default::default();
                 queue(state, entry);
             }
-            _ if is_chosen => {}
-            _ => queue_head(state, entry),
+            None if is_chosen => {}
+            None => queue_head(state, entry),
         }
     }
 }

@@ -9,7 +9,6 @@ use skep_proto::pb::{self, FollowState, FollowedStack, StackOrigin, StackState};
 use super::FollowError;
 use super::facts::{newest_revision, own_revision, revisions};
 use super::steps::restart;
-use crate::feature::SAFE_DEFAULTS;
 use crate::stack::advance;
 use crate::store::{Change, State};
 
@@ -66,8 +65,7 @@ pub(super) fn admit(state: &State, entry: &mut FollowedStack, request: &pb::Depl
     }
     entry.base_revision = newest_revision(state, &entry.stack);
     let (commit, revision) = (entry.commit.clone(), entry.base_revision);
-    let at = if state.feature_level() >= SAFE_DEFAULTS { now.0 } else { 0 };
-    entry.release = Some(pb::FollowerRelease { commit, revision, at, unsent_files, ..Default::default() });
+    entry.release = Some(pb::FollowerRelease { commit, revision, at: now.0, unsent_files, ..Default::default() });
 }
 
 /// Ends the running release of each named stack, or else its build. A commit that waits for the release goes on.

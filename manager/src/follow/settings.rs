@@ -11,7 +11,6 @@ use super::facts::{is_replaced, newest_revision};
 use super::pause::{NewSettings, queue_head, release_settings};
 use super::steps::queue;
 use super::{FollowError, login, pause, variables};
-use crate::feature::SAFE_DEFAULTS;
 use crate::store::State;
 
 /// Further followers, and larger settings, are refused.
@@ -259,7 +258,7 @@ pub(super) fn follow(
 /// Ends the running steps of a follower, and releases its settings.
 fn deploy_again(state: &State, follower: &mut pb::Follower, name: &str, new: NewSettings, now: Moment) {
     follower.generation = now.0.max(follower.generation + 1);
-    if new == NewSettings::Others && state.feature_level() >= SAFE_DEFAULTS {
+    if new == NewSettings::Others {
         follower.configured_at = now.0;
     }
     release_settings(state, follower, name, new);

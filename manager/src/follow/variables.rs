@@ -12,7 +12,6 @@ use skep_proto::pb;
 
 use super::FollowError;
 use super::facts::released_at;
-use crate::feature::SAFE_DEFAULTS;
 use crate::store::State;
 
 /// The name of the project's env file, for which all stored files count.
@@ -158,10 +157,8 @@ pub(super) fn record(state: &State, follower: &mut pb::Follower, author: &str, n
         let known = follower.secrets.as_ref().map(definitions).unwrap_or_default();
         follower.variable_changes.retain(|name, _| known.contains_key(name));
     }
-    if state.feature_level() >= SAFE_DEFAULTS {
-        let change = pb::VariableChange { author: author.to_owned(), at: now.0 };
-        follower.variable_changes.extend(names.all().map(|name| (name.clone(), change.clone())));
-    }
+    let change = pb::VariableChange { author: author.to_owned(), at: now.0 };
+    follower.variable_changes.extend(names.all().map(|name| (name.clone(), change.clone())));
     names
 }
 

@@ -26,7 +26,7 @@ pub enum ForwardError {
     NoLeader(QuorumStatus),
     /// The state has a feature level at which this version does not work.
     #[error(
-        "use the swarm: its state is from before version 0.4; install this version on all managers, and restart them"
+        "use the swarm: its state is from before version 0.5; install this version on all managers, and restart them"
     )]
     OldLevel,
     /// The request has a setting that a node of the last release would ignore.

@@ -223,7 +223,6 @@ impl NameLookup<'_> {
         let is_visible = |it: &&NamedImage| matches!(it.rank, ImageRank::BeforeRegistry | ImageRank::AfterRegistry);
         let mut reply = pb::ShareImageReply {
             warnings: Vec::from_iter(warning),
-            is_decided: true,
             hides_local: local.is_some_and(|id| !found.iter().filter(is_visible).any(|it| it.candidate.digest == *id)),
             is_withheld: self.name.digest().is_some_and(|digest| self.user.withheld(digest).is_some()),
             ..Default::default()

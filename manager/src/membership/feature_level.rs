@@ -61,36 +61,36 @@ mod tests {
     #[test]
     fn feature_level_is_raised_when_all_managers_support_it() {
         let all = |newest: [u32; 3]| (1..).zip(newest).map(|(id, newest)| member(id, true, Some(newest))).collect();
-        assert_eq!(next(7, all([8, 8, 8])), Some(8));
-        assert_eq!(next(7, all([8, 7, 8])), None, "an old manager is left");
-        assert_eq!(next(8, all([8, 8, 8])), None, "the level is already in force");
+        assert_eq!(next(8, all([9, 9, 9])), Some(9));
+        assert_eq!(next(8, all([9, 8, 9])), None, "an old manager is left");
+        assert_eq!(next(9, all([9, 9, 9])), None, "the level is already in force");
     }
 
     #[test]
     fn level_stays_until_each_worker_is_upgraded_or_down() {
-        for (version, worker, expected) in [
-            ("0.4.0", NodeState::Ready, None),
-            ("0.4.0", NodeState::Unknown, None),
-            ("0.3.0", NodeState::Ready, None),
-            ("0.4.0", NodeState::Down, Some(FeatureLevel(8))),
-            ("0.5.0", NodeState::Ready, Some(FeatureLevel(8))),
+        for (protocol, worker, expected) in [
+            (8, NodeState::Ready, None),
+            (8, NodeState::Unknown, None),
+            (0, NodeState::Ready, None),
+            (8, NodeState::Down, Some(FeatureLevel(9))),
+            (9, NodeState::Ready, Some(FeatureLevel(9))),
         ] {
-            let mut world = World { state: state(7, 2), ..World::new(0) };
+            let mut world = World { state: state(8, 2), ..World::new(0) };
             world.edit_node(2, |node| {
-                (node.manager, node.status.state, node.description.engine_version) = (None, worker, version.to_owned());
+                (node.manager, node.status.state, node.description.reported_protocol.0) = (None, worker, protocol);
             });
-            let group = Group { members: vec![member(1, true, Some(8))], ..Group::default() };
-            assert_eq!(next_level(&world.state, &group), expected, "{version}, {worker:?}");
+            let group = Group { members: vec![member(1, true, Some(9))], ..Group::default() };
+            assert_eq!(next_level(&world.state, &group), expected, "{protocol}, {worker:?}");
         }
     }
 
     #[test]
     fn disconnected_manager_holds_only_a_level_at_which_the_swarm_works() {
-        let two = [member(1, true, Some(8)), member(2, true, Some(8))];
-        assert_eq!(next(7, two.to_vec()), None, "the third manager has not joined the group yet");
-        for third in [member(3, false, Some(8)), member(3, true, None)] {
+        let two = [member(1, true, Some(9)), member(2, true, Some(9))];
+        assert_eq!(next(8, two.to_vec()), None, "the third manager has not joined the group yet");
+        for third in [member(3, false, Some(9)), member(3, true, None)] {
             let all: Vec<_> = two.iter().cloned().chain([third]).collect();
-            assert_eq!([7, 3].map(|level| next(level, all.clone())), [None, Some(8)]);
+            assert_eq!([8, 3].map(|level| next(level, all.clone())), [None, Some(9)]);
         }
     }
 }

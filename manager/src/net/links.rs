@@ -36,9 +36,6 @@ pub enum NodeFailure {
     /// The node has no link.
     #[error("is not connected")]
     Unconnected,
-    /// The node is too old for a link.
-    #[error("{0}")]
-    Old(String),
     /// The node has answered with this sentence.
     #[error("reports: {0}")]
     Refused(String),
@@ -98,9 +95,8 @@ impl NodeLinks {
             if let Some(link) = self.open.lock().get(&id).filter(|link| !link.ended.is_cancelled()) {
                 return Ok(Channel::clone(&link.channel));
             }
-            let node = self.store.read().node(id).filter(|node| node.status.state != NodeState::Down).cloned();
-            if let Some(gap) = node.ok_or(NodeFailure::Down)?.description.version_gap() {
-                return Err(NodeFailure::Old(gap));
+            if self.store.read().node(id).is_none_or(|node| node.status.state == NodeState::Down) {
+                return Err(NodeFailure::Down);
             }
             sleep(LOOK_EVERY).await;
         }

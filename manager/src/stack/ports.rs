@@ -4,14 +4,11 @@ use skep_proto::model::ServiceSpec;
 use skep_proto::model::exposure::OPEN_PORTS_LABEL;
 
 use super::draft::StackDraft;
-use crate::feature;
 
 impl StackDraft<'_> {
-    /// Closes the inner ports of a spec, once all nodes can. Until then, they open as in version 0.4.
+    /// Closes the inner ports of a spec. A port that the running service has open stays open.
     pub(super) fn close_inner_ports(&self, spec: &mut ServiceSpec) {
-        if self.state.feature_level() >= feature::SAFE_DEFAULTS {
-            spec.close_inner_ports(self.state.service_by_name(spec.name.as_str()).map(|live| &live.spec));
-        }
+        spec.close_inner_ports(self.state.service_by_name(spec.name.as_str()).map(|live| &live.spec));
     }
 
     /// The same for a revision that returns. One of version 0.4 lacks the label of the ports that a user has opened.

@@ -8,7 +8,6 @@ use skep_proto::pb;
 use super::draft::StackDraft;
 use crate::backups::{MANAGERS_MIN, recovery_outlook};
 use crate::data::DataView;
-use crate::feature;
 
 impl StackDraft<'_> {
     /// Lets a service with data stop itself before its recovery can begin. A written time wins.
@@ -61,7 +60,6 @@ impl StackDraft<'_> {
         }
         notices.iter().for_each(|(service, text)| self.notice_once(service, text, true));
         let obstacles = [
-            (state.feature_level() < feature::SAFE_DEFAULTS, "some managers are older than 0.5.0; finish the upgrade"),
             (
                 state.managers().count() < MANAGERS_MIN,
                 "the swarm needs three managers to survive one; add nodes, and run `skep node promote NODE`",

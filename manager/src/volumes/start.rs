@@ -10,7 +10,6 @@ use super::{Handover, MoveError, check_room};
 use crate::backups::is_replaced;
 use crate::data::explain::bound_data;
 use crate::data::{DataView, is_tied_to_data};
-use crate::feature::SAFE_DEFAULTS;
 use crate::requests::{FreeDisks, lookup};
 use crate::store::{State, VolumeUser};
 
@@ -91,8 +90,8 @@ pub(super) fn start_with_sizes(
         let new = VolumeMove::new(VolumeMoveId::new(seed.draw()), source.id, target, Vec::from_iter(group.volumes));
         moves.push(VolumeMove { drains: request.drains, ..new });
     }
-    if request.drains && (state.feature_level() < SAFE_DEFAULTS || moves.iter().any(|it| !it.drains)) {
-        let reason = "another move or an upgrade is under way; drain the node afterwards";
+    if request.drains && moves.iter().any(|it| !it.drains) {
+        let reason = "another move is under way; drain the node afterwards";
         return Err(refusal(&format!("data of node {}", source.description.hostname))(reason.to_owned()));
     }
     if is_whole_node {
@@ -332,8 +331,6 @@ impl<'a> VolumeGroup<'a> {
             Err(format!("node {host} is not ready; try again when it is back"))
         } else if self.state.volume_moves().any(overlaps) {
             Err(format!("another move of it has not ended on node {host}; wait, or use --cancel"))
-        } else if let Some(gap) = node.description.version_gap() {
-            Err(format!("node {host} {gap}"))
         } else if !able.contains(&node.id) {
             Err(format!("node {host} has only just connected; try again"))
         } else {

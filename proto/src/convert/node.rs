@@ -6,7 +6,7 @@ use super::network::optional_text;
 use crate::model::network::USED_RANGES_MAX;
 use crate::model::{
     Availability, KeyFingerprint, Moment, Node, NodeData, NodeDescription, NodeId, NodeRole, NodeSpec, NodeStatus,
-    Platform,
+    Platform, ReportedProtocol,
 };
 use crate::pb;
 
@@ -114,7 +114,7 @@ impl From<pb::NodeDescription> for NodeDescription {
             resources: part.resources.unwrap_or_default().into(),
             generic_resources: part.generic_resources,
             engine_version: part.engine_version,
-            reported_protocol: part.protocol,
+            reported_protocol: ReportedProtocol(part.protocol),
             engine_labels: part.engine_labels,
             trouble: part.trouble,
             data_path_address: part.data_path_address.parse().ok(),
@@ -139,7 +139,7 @@ impl From<&NodeDescription> for pb::NodeDescription {
             platform: Some(pb::Platform { os, architecture }),
             resources: Some(part.resources.into()),
             engine_version: part.engine_version.clone(),
-            protocol: part.reported_protocol,
+            protocol: part.reported_protocol.0,
             engine_labels: part.engine_labels.clone(),
             trouble: part.trouble.clone(),
             generic_resources: part.generic_resources.clone(),
@@ -201,7 +201,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::model::{KeptVolumes, ManagerStatus, NodeState};
+    use crate::model::{KeptVolumes, ManagerStatus, NodeState, ReportedProtocol};
 
     #[test]
     fn node_survives_a_round_trip_through_protobuf() {

@@ -67,9 +67,9 @@ pub struct FeatureLevel(pub u32);
 
 impl FeatureLevel {
     /// The level of this version. It is also the protocol number of its nodes.
-    pub const NEWEST: Self = Self(8);
+    pub const NEWEST: Self = Self(9);
     /// The level of the last release.
-    pub const LAST_RELEASE: Self = Self(7);
+    pub const LAST_RELEASE: Self = Self(8);
 }
 
 impl Default for FeatureLevel {

@@ -104,7 +104,7 @@ pub use name::{NameError, ServiceName};
 pub use network::{AttachedContainer, EndpointMode, NetworkAddress, NetworkAttachment, NetworkContent, NetworkProblem};
 pub use node::{
     Availability, DAEMON_LOST, KeptVolumes, KeyFingerprint, ManagerStatus, NODE_LEFT, Node, NodeDescription, NodeRole,
-    NodeSpec, NodeState, NodeStatus, Platform,
+    NodeSpec, NodeState, NodeStatus, Platform, ReportedProtocol,
 };
 pub use object::{FileContent, Object, ObjectContent, ObjectError, ObjectKind, ObjectSpec};
 pub use placement::{Affinity, GenericResource, MoveStatus, Placement, PlacementStatus, Strategy, VolumeNode};

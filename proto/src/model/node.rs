@@ -144,8 +144,8 @@ pub struct NodeDescription {
     pub generic_resources: Vec<GenericResource>,
     /// Version of the daemon.
     pub engine_version: String,
-    /// The number that the node has sent, or 0. See [`Self::protocol`].
-    pub reported_protocol: u32,
+    /// The number that the node has sent. See [`Self::protocol`].
+    pub reported_protocol: ReportedProtocol,
     /// Labels from the options of the daemon.
     pub engine_labels: BTreeMap<String, String>,
     /// The reason why the node accepts no new tasks, such as a full disk. Empty if there is none.
@@ -165,24 +165,22 @@ pub struct NodeDescription {
 }
 
 impl NodeDescription {
-    /// Returns the newest feature level that the node understands. Nodes before version 0.5 report no number, and
-    /// managers below level 8 store none.
+    /// Returns the newest feature level that the node understands.
     #[must_use]
     pub fn protocol(&self) -> FeatureLevel {
-        match (self.reported_protocol, self.engine_version.get(..4)) {
-            (0, Some("0.0." | "0.1." | "0.2." | "0.3.")) => FeatureLevel::default(),
-            (0, Some("0.4.")) => FeatureLevel(7),
-            (0, _) => FeatureLevel(8),
-            (number, _) => FeatureLevel(number),
-        }
+        FeatureLevel(self.reported_protocol.0)
     }
+}
 
-    /// Returns why the node takes no calls and no orders for data from this version, if it is too old. The text
-    /// follows its name.
-    #[must_use]
-    pub fn version_gap(&self) -> Option<String> {
-        let version = &self.engine_version;
-        (self.protocol() < FeatureLevel(8)).then(|| format!("still runs Skep {version} (see `skep swarm upgrade`)"))
+/// The newest feature level that a node has reported. It is 0 for a node before version 0.5, and in a
+/// state below level 8.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReportedProtocol(pub u32);
+
+impl Default for ReportedProtocol {
+    /// Returns the level of this version, which each description that it creates has.
+    fn default() -> Self {
+        Self(FeatureLevel::NEWEST.0)
     }
 }
 

@@ -238,26 +238,3 @@ fn change_by_hand_that_a_commit_undoes_is_posted_once() {
     let reason = &site.world.state.notify().outbox[0].problem.as_ref().unwrap().reason;
     assert_eq!((reason.as_str(), second), ("shop_web: route customer.test:80, variable DEBUG", None));
 }
-
-#[test]
-fn rollback_pauses_during_an_upgrade_without_new_fields() {
-    let mut site = Site::new("shop", "main");
-    let cluster = Cluster::clone(site.world.state.cluster().unwrap());
-    let cluster = Cluster { meta: Default::default(), feature_level: crate::feature::OLDEST, ..cluster };
-    site.world = World::new(1);
-    site.world.apply(vec![Change::PutCluster(Box::new(cluster))]);
-    site.follow(&request("shop", "main"));
-    for digit in ["a", "b"] {
-        site.commit(digit);
-        site.releases();
-    }
-    site.undo();
-    site.rotate();
-    site.commit("c");
-    assert_eq!(site.releases(), "");
-    let stored = site.stored();
-    assert!(stored.pauses.is_empty() && stored.variable_changes.is_empty() && stored.stacks[0].head.is_none());
-    assert_eq!((stored.configured_at, stored.stacks[0].release.as_ref().unwrap().at), (0, 0));
-    site.resume();
-    assert_eq!(site.releases(), "c");
-}

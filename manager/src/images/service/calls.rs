@@ -134,7 +134,7 @@ impl ImageService {
         asking: NodeId,
     ) -> Result<pb::ShareImageReply, ClusterImageError> {
         let digest = request.local.clone().unwrap_or_default().id;
-        let mut reply = pb::ShareImageReply { digest, is_decided: true, ..Default::default() };
+        let mut reply = pb::ShareImageReply { digest, ..Default::default() };
         if request.dry_run {
             return Ok(reply);
         }

@@ -258,6 +258,7 @@ impl Agent {
 
 pub(super) fn hello(hostname: &str) -> pb::Hello {
     let description = pb::NodeDescription {
+        protocol: crate::feature::NEWEST.0,
         hostname: hostname.to_owned(),
         platform: Some(pb::Platform { os: "linux".into(), architecture: "x86_64".into() }),
         resources: Some(pb::Resources { nano_cpus: 2_000_000_000, memory_bytes: 1 << 30, pids: 0 }),

@@ -13,7 +13,7 @@ impl ApplyContext<'_> {
     pub(in crate::store) fn known_at_level(&self, mut description: NodeDescription) -> NodeDescription {
         let marks = &mut description.data.marks;
         if self.state.follows(OldRule::NodeRecords) {
-            description.reported_protocol = 0;
+            description.reported_protocol.0 = 0;
         }
         if self.state.follows(OldRule::ApplyMakesClaims) {
             (marks.hands_over, marks.first_writes, marks.owners) = Default::default();

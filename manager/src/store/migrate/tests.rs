@@ -157,7 +157,7 @@ fn rise_at_any_entry_of_an_old_log_keeps_the_home_of_each_slot() {
         let mut state = State::default();
         for (index, transactions) in recorded_log::entries(&log) {
             drop(state.apply(index, transactions, &mut ChangedObjects::default()));
-            if state.feature_level() < NEWEST && index.is_multiple_of(3) {
+            if state.feature_level() < FeatureLevel(8) && index.is_multiple_of(3) {
                 compared += assert_rise_keeps_homes(&state);
             }
         }
@@ -168,19 +168,8 @@ fn rise_at_any_entry_of_an_old_log_keeps_the_home_of_each_slot() {
 #[test]
 fn old_state_takes_no_change_but_the_rise() {
     let remove = Change::RemoveService { service: ServiceId::new(1), if_version: 1 };
-    assert_eq!([FeatureLevel(6), OLDEST].map(|level| remove.missing_level(level)), [Some(OLDEST), None]);
+    assert_eq!([FeatureLevel(7), OLDEST].map(|level| remove.missing_level(level)), [Some(OLDEST), None]);
     assert_eq!(Change::RaiseFeatureLevel(NEWEST).missing_level(FeatureLevel(1)), None);
-}
-
-#[test]
-fn change_with_a_new_field_needs_the_newest_level() {
-    for (work_ms, needed) in [(0, None), (1, Some(NEWEST))] {
-        let repositories =
-            vec![pb::RepositoryStatus::default(), pb::RepositoryStatus { work_ms, ..Default::default() }];
-        let volume = pb::VolumeBackup { repositories, ..Default::default() };
-        let change = Change::put_backup(pb::backup_record::Record::Volume(volume));
-        assert_eq!([OLDEST, NEWEST].map(|level| change.missing_level(level)), [needed, None]);
-    }
 }
 
 #[test]

@@ -33,7 +33,6 @@ fn explain(failure: NodeFailure) -> String {
         NodeFailure::Down => "the node is down; start it, or remove it from the swarm".to_owned(),
         NodeFailure::Unconnected => "the node is not connected; start its daemon".to_owned(),
         NodeFailure::Silent => "the node does not answer; try again when it is back".to_owned(),
-        NodeFailure::Old(gap) => format!("the node {gap}"),
     }
 }
 

@@ -148,12 +148,7 @@ impl NodeNetworks {
         faults.extend(check.faults(&config));
         edge.state.lock().config = Some(config);
         edge.state.lock().options = options;
-        let report = pb::EdgeReport {
-            generation: routes.generation,
-            faults,
-            has_site_options: true,
-            dns_fault: Some(dns_fault),
-        };
+        let report = pb::EdgeReport { generation: routes.generation, faults, dns_fault: Some(dns_fault) };
         let earlier = edge.report.borrow().clone();
         if let Some(fault) = report.faults.iter().find(|it| !it.is_temporary).filter(|it| !earlier.faults.contains(it))
         {
