@@ -24,13 +24,18 @@ pub(super) fn unpack_data_directory(machine: &Machine, release: &str) {
     unpack(release, "data.tar.gz", &machine.data_dir());
 }
 
-/// Mounts the disk with the original volumes. Returns `None` on machines without loop devices.
+/// Mounts the disk with the original volumes. Prints SKIP and returns `None` on machines without loop devices.
 fn mount_volumes(machine: &Machine, release: &str) -> Option<Disk> {
     let image = tempfile::NamedTempFile::new().unwrap();
     let mut tar = Command::new("tar");
     tar.arg("-xzOf").arg(fixture(release, "volumes.tar.gz")).stdout(image.reopen().unwrap());
     assert!(tar.status().unwrap().success());
-    Disk::of_image(&machine.data_dir().join("volumes"), image)
+    let disk = Disk::of_image(&machine.data_dir().join("volumes"), image);
+    if disk.is_none() {
+        assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "the volumes of {release} need a loop device");
+        eprintln!("SKIP: there are no loop devices");
+    }
+    disk
 }
 
 /// Lets only this daemon see its own copy of the backup target, at the path in its state.
@@ -49,12 +54,7 @@ pub(super) fn open(network: &TestNetwork, release: &str) -> Option<Machine> {
     let mut machine = network.bare_machine();
     unpack_data_directory(&machine, release);
     if SINCE_0_2.contains(&release) {
-        machine.disk = mount_volumes(&machine, release);
-        if machine.disk.is_none() {
-            assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "the volumes of {release} need a loop device");
-            eprintln!("SKIP: there are no loop devices");
-            return None;
-        }
+        machine.disk = Some(mount_volumes(&machine, release)?);
         mount_target(&mut machine, release);
     }
     // The history must not expire as the fixture ages.
@@ -72,6 +72,18 @@ pub(super) fn open_worker(network: &TestNetwork, release: &str) -> Machine {
         machine.disk = Some(mount_volumes(machine, &folder).expect("the manager has got a loop device"));
         mount_target(machine, release);
     })
+}
+
+/// Starts the two living managers of a release's swarm that has lost its third one.
+pub(super) fn open_outage(network: &TestNetwork, release: &str) -> Option<[Machine; 2]> {
+    let open = |name: &str| {
+        let (mut machine, folder) = (network.bare_machine(), format!("{release}/outage/{name}"));
+        unpack_data_directory(&machine, &folder);
+        machine.disk = Some(mount_volumes(&machine, &folder)?);
+        machine.start();
+        Some(machine)
+    };
+    Some([open("m1")?, open("m2")?])
 }
 
 /// Runs a check on the manager of each of these releases.

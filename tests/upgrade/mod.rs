@@ -31,6 +31,7 @@ mod commands;
 mod followers;
 mod history;
 mod machine;
+mod outage;
 mod rights;
 mod routes;
 pub(crate) mod running;
@@ -42,24 +43,21 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The commits of all releases, oldest first.
-const RELEASES: [&str; 6] = ["3c3fbbc6", "d8809833", "1bdd662d", "d2af7d78", "093c22df", LAST_RELEASE];
+const RELEASES: [&str; 7] = ["3c3fbbc6", "d8809833", "1bdd662d", "d2af7d78", "093c22df", "a79e906f", LAST_RELEASE];
 
 /// The release whose commands, gRPC API and running nodes this version supports.
-const LAST_RELEASE: &str = "a79e906f";
+const LAST_RELEASE: &str = "900ca7db";
 
 /// The names of the last release that this version has removed on purpose. The changelog has the
 /// upgrade step for each. The forms are a line of `commands.txt`, `Service/Call`, `Message.field`
 /// and `Enum.VALUE`. The number of a removed field must be reserved.
 const REMOVED: &[&str] = &[
-    "service create --volume-move=",
-    "service update --volume-move=",
-    "Control/EndDeploy",
-    "swarm update --backup-note",
-    "swarm update --backup-note=",
-    "NodeEntry.loose_data",
-    "HistoryPage.old_nodes",
-    // Only nodes have sent it.
-    "TunnelPart.id",
+    "ServiceEntry.left_image_files",
+    "ShareImageReply.is_decided",
+    // Only nodes have sent these.
+    "BranchListing.is_concurrent",
+    "EdgeReport.has_site_options",
+    "Hello.measures_usage",
 ];
 
 /// The releases with claims, routes and snapshots.
@@ -71,6 +69,10 @@ const SINCE_0_3: &[&str] = RELEASES.split_at(4).1;
 /// The releases with history, logins, confined stacks, wildcards and lost copies. They also have
 /// the files of their worker, in the folder `worker`.
 const SINCE_0_4: &[&str] = RELEASES.split_at(5).1;
+
+/// The releases with snapshots on nodes, recoveries, pauses of followers and private ports. The folder
+/// `outage` has a swarm with these.
+const SINCE_0_5: &[&str] = RELEASES.split_at(6).1;
 
 /// Returns the binary of the last release, if `SKEP_TEST_OLD_BINARY` names it.
 pub(crate) fn last_release() -> Option<PathBuf> {

@@ -107,11 +107,8 @@ fn data_survives_the_upgrade_from_the_last_release() {
         nodes.for_each(|index| upgrade(&mut swarm, index));
         if swarm.machines.iter().all(|machine| machine.binary == Path::new(SKEP)) {
             wait_for_value("the feature level", NEWEST.0, || feature_level(&swarm.machines[0]));
-            TASKS.iter().for_each(|task| wait_for_own_rows(&swarm.machines[0], task));
-        } else {
-            let refusal = skep(&swarm.machines[0], "exec shop_named.1 true").err;
-            assert!(refusal.contains("still runs Skep 0.4.0 (see `skep swarm upgrade`)"), "{refusal}");
         }
+        TASKS.iter().for_each(|task| wait_for_own_rows(&swarm.machines[0], task));
         assert_eq!(containers(&swarm), before);
         replace_tasks(&swarm.machines[0]);
     }

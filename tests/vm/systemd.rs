@@ -14,7 +14,7 @@ use crate::machine::{self, Guest};
 fn packages_work_under_systemd() {
     let Some(files) = VmFiles::find() else { return };
     let Some(disk) = files.disk("systemd") else { return };
-    let release = stripped("strip", output_of(in_repository("tests/upgrade/build-release").arg("a79e906f")));
+    let release = stripped("strip", output_of(in_repository("tests/upgrade/build-release").arg("900ca7db")));
     let (skep, dir) = (files::skep(), tempfile::tempdir().expect("make a directory"));
     let mut package = in_repository("deploy/package");
     // The emulator would need minutes for the default compression.

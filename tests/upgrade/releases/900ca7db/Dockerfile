@@ -1,0 +1,3 @@
+FROM tiny:1
+RUN ["/show", "/greeting"]
+LABEL step=last
