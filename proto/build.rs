@@ -1,6 +1,7 @@
 //! Compiles the proto files. The compiler is written in Rust, so `protoc` is not required.
 
 use std::error::Error;
+use std::ops::Range;
 use std::path::Path;
 
 use protox::prost::Message;
@@ -148,35 +149,42 @@ fn derived_fields(message: &MessageDescriptor) -> Option<String> {
 }
 
 /// The numbers of the fields that need the newest feature level.
-const NEW_NUMBERS: std::ops::Range<u32> = 300..350;
+const NEW_NUMBERS: Range<u32> = 300..350;
+
+/// The numbers that were new in the last release.
+const RELEASED_NUMBERS: Range<u32> = 950..1000;
 
 /// Returns the tables of `NewFields`. A streamed request is never read whole, so it cannot have such fields.
 fn new_fields_table(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
-    let table = |name: &str| -> Result<String, Box<dyn Error>> {
+    let table = |name: &str, numbers| -> Result<String, Box<dyn Error>> {
         let message = pool.get_message_by_name(name).ok_or_else(|| format!("no message is named {name}"))?;
-        Ok(new_fields(&message).unwrap_or_else(|| "NewFields(&[])".to_owned()))
+        Ok(new_fields(&message, &numbers).unwrap_or_else(|| "NewFields(&[])".to_owned()))
     };
     let mut calls = String::new();
     for service in pool.services() {
         for call in service.methods().filter(|call| !call.is_client_streaming()) {
-            if let Some(fields) = new_fields(&call.input()) {
+            if let Some(fields) = new_fields(&call.input(), &NEW_NUMBERS) {
                 calls += &format!("(\"/{}/{}\", {fields}),\n", service.full_name(), call.name());
             }
         }
     }
     Ok(format!(
-        "const OF_CALLS: &[(&str, NewFields)] = &[{calls}]; const OF_CHANGE: NewFields = {}; const OF_SERVICE: NewFields = {};",
-        table("skep.v1.Change")?,
-        table("skep.v1.ServiceSpec")?
+        "const OF_CALLS: &[(&str, NewFields)] = &[{calls}]; const OF_CHANGE: NewFields = {}; const OF_SERVICE: NewFields = {};
+        const RELEASED_OF_CREATE: NewFields = {};",
+        table("skep.v1.Change", NEW_NUMBERS)?,
+        table("skep.v1.ServiceSpec", NEW_NUMBERS)?,
+        table("skep.v1.CreateServiceRequest", RELEASED_NUMBERS)?
     ))
 }
 
-fn new_fields(message: &MessageDescriptor) -> Option<String> {
+fn new_fields(message: &MessageDescriptor, numbers: &Range<u32>) -> Option<String> {
     let mut list = String::new();
     for field in message.fields() {
         let entry = match field.kind() {
-            _ if NEW_NUMBERS.contains(&field.number()) => Some(format!("NewField::Named({:?})", field.name())),
-            Kind::Message(inner) if inner != *message => new_fields(&inner).map(|it| format!("NewField::Inside({it})")),
+            _ if numbers.contains(&field.number()) => Some(format!("NewField::Named({:?})", field.name())),
+            Kind::Message(inner) if inner != *message => {
+                new_fields(&inner, numbers).map(|it| format!("NewField::Inside({it})"))
+            }
             _ => None,
         };
         list.extend(entry.map(|entry| format!("({}, {entry}),", field.number())));

@@ -28,6 +28,10 @@ impl NewFields {
     /// The new fields of a change in the Raft log.
     pub const OF_CHANGE: Self = OF_CHANGE;
 
+    /// The fields of `CreateServiceRequest` that were new in the last release. Tests use them, because the newest level
+    /// may have no such field yet.
+    pub const RELEASED_OF_CREATE: Self = RELEASED_OF_CREATE;
+
     /// Returns the new fields in the request of the call with this path, if it can have any.
     #[must_use]
     pub fn of_call(path: &str) -> Option<Self> {
@@ -67,15 +71,11 @@ mod tests {
 
     #[test]
     fn field_is_found_at_any_depth_and_in_any_element() {
-        use NewField::{Inside, Named};
-        const PORT: NewFields = NewFields(&[(3, Named("published"))]);
-        let number = |spec: pb::ServiceSpec| split_field(&spec.encode_to_vec()).unwrap().0;
-        let ports = number(pb::ServiceSpec { ports: vec![Default::default()], ..Default::default() });
-        let table = NewFields(vec![(ports, Inside(PORT))].leak());
-        for (published, expected) in [([0, 0], None), ([0, 80], Some("published"))] {
-            let ports = published.map(|published| pb::PortConfig { target: 80, published, ..Default::default() });
+        for (private, expected) in [([false, false], None), ([false, true], Some("is_private"))] {
+            let ports = private.map(|is_private| pb::PortConfig { target: 80, is_private, ..Default::default() });
             let spec = pb::ServiceSpec { name: "web".to_owned(), ports: ports.into(), ..Default::default() };
-            assert_eq!(table.first_in(&spec.encode_to_vec()), expected);
+            let request = pb::CreateServiceRequest { spec: Some(Box::new(spec)), ..Default::default() };
+            assert_eq!(NewFields::RELEASED_OF_CREATE.first_in(&request.encode_to_vec()), expected);
         }
     }
 }

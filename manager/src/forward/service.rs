@@ -1,6 +1,7 @@
 //! Passes each call to this manager's own services, or forwards the call to the leader.
 
 pub mod limiter;
+mod new_fields;
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -25,7 +26,7 @@ use tower::{Service, ServiceExt};
 
 use super::body::{AttemptBody, ReplayBody, ResponseRelay, WhileLeading};
 use super::client::{LeaderConnections, SendOutcome};
-use super::error::{ForwardError, old_nodes, stale_leader};
+use super::error::{ForwardError, stale_leader};
 use super::headers::{CALLER, NOT_LEADING, RequestOrigin, refusal};
 use super::policy::{
     CallRoute, LeaderTarget, allows_stale_read, check_caller, is_read_only, is_small, needs_leader,
@@ -33,9 +34,8 @@ use super::policy::{
 };
 use super::quorum::QuorumStatus;
 use crate::caller::{Caller, CertifiedNode, PeerAddress};
-use crate::feature;
 use crate::group::Reachability;
-use crate::limits::{JOIN_BYTES_MAX, JOIN_TIME_MAX, REQUEST_BYTES_MAX};
+use crate::limits::{JOIN_BYTES_MAX, JOIN_TIME_MAX};
 use crate::net::{Dialer, RequestHandler};
 use crate::store::{ProposeError, Store};
 use limiter::RequestLimiter;
@@ -194,7 +194,7 @@ impl Forwarder {
         }
         if needs_leader(request.uri().path()) {
             let (head, body) = request.into_parts();
-            let body = self.check_fields(head.uri.path(), body).await?;
+            let body = new_fields::check(&self.context.store, NewFields::of_call(head.uri.path()), body).await?;
             // Box the call. Otherwise, each nested future would contain a copy of it.
             let call = Box::new(LeaderCall { forwarder: self, origin, head, body: ReplayBody::new(body) });
             return call.run(services).await;
@@ -207,19 +207,6 @@ impl Forwarder {
     /// check, so they do not lock the state.
     fn admit(&self, origin: &RequestOrigin) -> Result<(), ForwardError> {
         if origin.is_forwarded() { Ok(origin.admit(&self.context.store.read())?) } else { Ok(()) }
-    }
-
-    /// Refuses a request with a field that the swarm cannot honour yet. A leader of the last release would ignore it.
-    async fn check_fields(&self, path: &str, body: Body) -> Result<Body, ForwardError> {
-        let Some(fields) = NewFields::of_call(path) else { return Ok(body) };
-        if self.context.store.levels().current.is_none_or(|level| level >= feature::NEWEST) {
-            return Ok(body);
-        }
-        let bytes = read_whole(body, REQUEST_BYTES_MAX).await?;
-        match fields.first_in_request(&bytes) {
-            Some(field) => Err(ForwardError::NewField { field, nodes: old_nodes(&self.context.store.read()) }),
-            None => Ok(Body::new(Full::new(bytes))),
-        }
     }
 
     /// Reads the whole body of a small request. The request is passed on only after it is complete.

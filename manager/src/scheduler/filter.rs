@@ -31,7 +31,7 @@ pub(super) struct TaskRequirements<'a> {
     pub(super) copies: BTreeSet<usize>,
     /// The constraint that keeps a confined task from the nodes that would confine it less.
     pub(super) confinement: Option<&'a Constraint>,
-    has_new_fields: OnceCell<bool>,
+    pub(super) has_new_fields: OnceCell<bool>,
 }
 
 /// The reason why a node cannot run a task. The variants are listed in the order of the checks, and

@@ -3,6 +3,9 @@
 
 use skep_proto::model::{Availability, Constraint, Mode, Node, NodeRole, NodeState, PublishMode, ServiceSpec};
 
+use super::super::filter::{Rejection, TaskRequirements};
+use super::super::node_set::NodeSet;
+use crate::feature::{NEWEST, OLDEST};
 use crate::fixture::{World, node_id, port, replicated, spec};
 
 fn cpus(count: u64) -> ServiceSpec {
@@ -210,4 +213,41 @@ fn only_a_drain_or_its_data_lets_a_confined_task_keep_the_ids_of_a_node() {
     let has_task =
         |number| world.state.needs_global_task(world.service(service), world.state.node(node_id(number)).unwrap());
     assert_eq!([1, 2, 3].map(has_task), [false, false, true]);
+}
+
+/// Returns nodes that run 0.4.0, the last release and this version.
+fn three_versions() -> World {
+    let mut world = World::new(3);
+    world.create_cluster(5);
+    for (number, (protocol, version)) in (1..).zip([(0, "0.4.0"), (OLDEST.0, "last"), (NEWEST.0, "this")]) {
+        world.edit_node(number, |node| {
+            (node.description.reported_protocol.0, node.description.engine_version) = (protocol, version.to_owned());
+        });
+    }
+    world
+}
+
+#[test]
+fn task_goes_only_to_nodes_that_know_all_its_settings() {
+    let mut world = three_versions();
+    let id = world.create(replicated(1));
+    let service = world.state.service(id).unwrap();
+    let revision = service.revisions.values().next().unwrap();
+    let nodes = NodeSet::new(&world.state);
+    for (has_new_fields, expected) in [(false, [false, true, true]), (true, [false, false, true])] {
+        let need = TaskRequirements::new(&world.state, service, revision, Default::default(), &nodes);
+        need.has_new_fields.set(has_new_fields).unwrap();
+        let is_understood = |number| need.room(&nodes, nodes.find(node_id(number)).unwrap()) != Err(Rejection::Version);
+        assert_eq!([1, 2, 3].map(is_understood), expected, "{has_new_fields}");
+    }
+}
+
+#[test]
+fn pending_task_names_the_version_of_a_node_that_is_too_old() {
+    let mut world = three_versions();
+    for number in [2, 3] {
+        world.edit_node(number, |node| node.spec.availability = Availability::Pause);
+    }
+    let text = explanation(world, replicated(1));
+    assert!(text.contains("runs 0.4.0"), "{text}");
 }
