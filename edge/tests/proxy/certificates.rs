@@ -3,8 +3,11 @@
 use std::assert_matches;
 use std::sync::Arc;
 
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::aws_lc_rs::kx_group;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, HandshakeKind, NamedGroup};
 use skep_common::tls::AnyCertificate;
 use skep_edge::{ChallengeAnswer, EdgeError, PEER_NAME, PemIdentity, PortRole};
 use tokio::io::AsyncWriteExt;
@@ -21,6 +24,20 @@ async fn handshake_gets_the_exact_certificate_or_the_wildcard_or_none() {
     node.tls("a.shop.test", &exact).await.unwrap();
     node.tls("b.shop.test", &wildcard).await.unwrap();
     assert!(node.tls("other.test", &SITE).await.unwrap_err().to_string().contains("alert"));
+}
+
+#[tokio::test]
+async fn browser_gets_a_post_quantum_exchange_without_a_second_round_trip() {
+    let (node, _program) = TestNode::with(|_| {}).await;
+    // Chrome, Firefox and Safari send shares for the first two groups.
+    let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    let provider = CryptoProvider { kx_groups, ..Arc::unwrap_or_clone(skep_common::tls::provider()) };
+    let browser = ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions().unwrap();
+    let browser = browser.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate::WithItsKey));
+    let stream = connect_tls(node.config.listen[&PortRole::Https], HOST, browser.with_no_client_auth()).await.unwrap();
+    let session = stream.get_ref().1;
+    assert_eq!(session.negotiated_key_exchange_group().map(|it| it.name()), Some(NamedGroup::X25519MLKEM768));
+    assert_eq!(session.handshake_kind(), Some(HandshakeKind::Full));
 }
 
 #[tokio::test]
