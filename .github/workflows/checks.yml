@@ -33,13 +33,17 @@ jobs:
           sudo rm -rf /usr/local/lib/android /usr/share/dotnet
           "$CONDA/bin/conda" create -q -y -p "$RUNNER_TEMP/tools" --override-channels -c conda-forge micromamba
           sudo modprobe -a overlay vxlan wireguard
+      - uses: actions/cache@v4
+        with:
+          path: ${{ runner.temp }}/releases
+          key: releases-${{ hashFiles('tests/runner/long') }}
       # The tests install Debian's packages, and create namespaces, cgroups and loop devices.
       - name: Run .ci/run, or all tests at night
         run: |
           mkdir "$RUNNER_TEMP/tmp" && chmod 1777 "$RUNNER_TEMP/tmp"
           docker run --rm --init --privileged --cgroupns=host -e CI -e IS_NIGHTLY -w /skep -v "$PWD:/skep" \
             -v /dev:/dev -v "$RUNNER_TEMP/tmp:/tmp" -v "$RUNNER_TEMP/tools/bin/micromamba:/usr/local/bin/micromamba" \
-            rust:1.100-bookworm bash -ec '
+            -v "$RUNNER_TEMP/releases:/root/.cache/skep/releases" rust:1.100-bookworm bash -ec '
               git config --global safe.directory /skep
               rustup component add clippy rustfmt
               if [ "$IS_NIGHTLY" = true ]; then tests/run --all; else .ci/run; fi'

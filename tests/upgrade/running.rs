@@ -94,7 +94,6 @@ fn replace_tasks(manager: &Machine) {
 }
 
 #[test]
-#[ignore = "builds a release; `tests/run --all` runs it"]
 fn data_survives_the_upgrade_from_the_last_release() {
     if !can_run() {
         return;
