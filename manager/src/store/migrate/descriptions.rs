@@ -12,7 +12,8 @@ impl ApplyContext<'_> {
     /// Returns a description without the fields that the managers of this level do not know.
     pub(in crate::store) fn known_at_level(&self, mut description: NodeDescription) -> NodeDescription {
         let marks = &mut description.data.marks;
-        if self.state.follows(OldRule::NodeRecords) {
+        // Only tests have nodes without a cluster.
+        if self.state.cluster().is_some() && self.state.follows(OldRule::NodeRecords) {
             description.reported_protocol.0 = 0;
         }
         if self.state.follows(OldRule::ApplyMakesClaims) {

@@ -4,7 +4,6 @@ use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::{
     Availability, Cluster, DataKind, FeatureLevel, Mode, Mount, NodeId, ServiceId, ServiceName, ServiceSpec, Slot,
 };
-use skep_proto::pb;
 
 use super::data::EarlierView;
 use crate::data::DataView;
