@@ -1,8 +1,6 @@
 //! Commands that would take a database from its data, or give the data a second writer: wrong files, and
 //! rollbacks that reach too far.
 
-use std::time::Duration;
-
 use super::Outcome;
 use crate::operator::knowledge::Operator;
 use crate::operator::project::Project;
@@ -135,8 +133,7 @@ impl Operator {
         let may_stay = |server: &Server| server.revision == project.revision || (is_held && !server.is_first());
         // That server may be about to start, so only its successor shows that it has ended.
         let gets_server = project.replicas > 0 && !self.databases[index].is_blocked(&self.site);
-        // A server that misses its signal during its start ends only with its grace period of a minute.
-        wait_for("the server on the other data to end", SOON + Duration::from_secs(60), || {
+        wait_for("the server on the other data to end", SOON, || {
             let servers = self.servers(name);
             (servers.iter().all(may_stay) && !(gets_server && servers.is_empty())).then_some(())
         });
