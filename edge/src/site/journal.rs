@@ -10,7 +10,8 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 use skep_common::terminal::escape_line;
 
-use super::tally::{HANG_TIME, RouteTally, SLOW};
+use super::habits::{HANG_TIME, MethodAndPath, SLOW};
+use super::tally::RouteTally;
 use crate::refusal::EdgeRefusal;
 use crate::tls::{canonical_host, wildcard_of};
 use crate::upstream::{DeliveryTrace, Visit};
@@ -67,8 +68,9 @@ pub(crate) struct RequestFacts {
 }
 
 impl RequestFacts {
-    fn path(&self) -> &str {
-        self.line.splitn(3, ' ').nth(2).unwrap_or_default()
+    fn method_and_path(&self) -> MethodAndPath<'_> {
+        let mut texts = self.line.splitn(3, ' ');
+        (texts.next().unwrap_or_default(), texts.nth(1).unwrap_or_default())
     }
 
     fn record(&self, service: &str, time: SystemTime, duration: Duration) -> NotedRecord {
@@ -206,7 +208,7 @@ impl JournalEntry {
 
     fn hangs(&self) -> bool {
         let silence = self.trace.lock().silence();
-        self.tallied.as_ref().is_some_and(|it| it.may_hang && it.tally.hangs(self.facts.path(), silence))
+        self.tallied.as_ref().is_some_and(|it| it.may_hang && it.tally.hangs(self.facts.method_and_path(), silence))
     }
 
     /// Adds so many requests to the tally of the route, and this one's failure.
@@ -223,7 +225,8 @@ impl JournalEntry {
         self.tally(1, hangs || status >= 500);
         let trace = self.trace.get_mut();
         if let Some(tallied) = self.tallied.as_ref().filter(|_| self.facts.task.is_some() && status < 500) {
-            tallied.tally.note_answer(self.facts.path(), trace.took, crate::clock::uptime);
+            // The time without a task, as during a release, makes no path slow.
+            tallied.tally.note_answer(self.facts.method_and_path(), trace.took);
         }
         (self.facts.version, self.facts.repeat) = (trace.version, trace.repeat);
         self.facts.task = self.facts.task.take().or(trace.task.take());
@@ -233,7 +236,7 @@ impl JournalEntry {
         }
         let latency = self.start.elapsed();
         let answered = self.tallied.as_ref().filter(|_| self.facts.task.is_some() && status < CLIENT_LEFT);
-        let is_usual = answered.is_some_and(|it| it.tally.is_usual_wait(self.facts.path(), latency));
+        let is_usual = answered.is_some_and(|it| it.tally.is_usual_wait(self.facts.method_and_path(), latency));
         self.is_failed_or_slow = status >= CLIENT_LEFT || (latency > SLOW && !is_usual);
         let bucket = LATENCY_BOUNDS.partition_point(|bound| *bound < latency.as_secs_f64());
         let counters = &mut self.journal.0.lock().counters;

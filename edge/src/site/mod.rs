@@ -17,6 +17,7 @@ mod answer;
 mod compress;
 mod forward_auth;
 mod forwarded;
+mod habits;
 mod journal;
 mod pages;
 mod passwords;

@@ -1,36 +1,20 @@
 //! Counts the failed requests of one route, and knows those that hang.
 //!
 //! A busy route of the same service must not hide these failures. A long poll must not look like a hang, so the
-//! tally learns which paths are slow.
+//! tally learns which paths are slow (`habits.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skep_common::request_path::path_pattern;
 
+use super::habits::{MethodAndPath, PathHabits, SLOW};
 use crate::{NotedRecord, RouteCounts};
-
-/// A request hangs if a task is silent for this time, unless its path is slow.
-pub(super) const HANG_TIME: Duration = Duration::from_secs(2);
-
-/// A path is slow until so many quick answers have followed its last slow one, and for at least this time.
-const QUICK_ANSWERS_MIN: u8 = 10;
-const SLOW_TIME_MIN: Duration = Duration::from_secs(60);
-
-/// The path with the oldest slow answer makes room for a further one.
-const SLOW_PATHS_MAX: usize = 64;
-
-/// A response that begins later counts as slow.
-pub(super) const SLOW: Duration = Duration::from_secs(1);
 
 /// Beyond so many requests, one quick answer in [`SAMPLE`] stands for the others, because a pattern costs time.
 const COUNTED_MAX: u64 = 1_024;
 const SAMPLE: u64 = 16;
-
-/// The habits of further paths are not known.
-const HABITS_MAX: usize = 256;
 
 /// Further requests that hang are not listed.
 const HANGING_MAX: usize = 100;
@@ -42,10 +26,7 @@ pub(super) struct RouteTally(Mutex<TallyState>);
 #[derive(Default)]
 struct TallyState {
     counts: RouteCounts,
-    /// The patterns of the slow paths, each with the time of its last slow answer, and the quick ones since.
-    slow_paths: BTreeMap<String, (Duration, u8)>,
-    /// The numbers of quick and of slow answers of each pattern.
-    habits: BTreeMap<String, [u64; 2]>,
+    habits: PathHabits,
     hanging: BTreeMap<u64, NotedRecord>,
     last_key: u64,
 }
@@ -65,45 +46,22 @@ impl RouteTally {
     }
 
     /// Learns from the time that a task has needed for its answer.
-    pub(super) fn note_answer(&self, path: &str, took: Duration, now: impl FnOnce() -> Duration) {
-        let paths = &mut self.0.lock().slow_paths;
-        if took < HANG_TIME && paths.is_empty() {
-            return;
-        }
-        let pattern = path_pattern(path);
-        if took >= HANG_TIME {
-            paths.insert(pattern, (now(), 0));
-            let oldest = paths.values().map(|(at, _)| *at).min().filter(|_| paths.len() > SLOW_PATHS_MAX);
-            paths.retain(|_, (at, _)| Some(*at) != oldest);
-        } else if let Some((at, quick_answers)) = paths.get_mut(&pattern) {
-            *quick_answers = quick_answers.saturating_add(1);
-            if *quick_answers >= QUICK_ANSWERS_MIN && now() >= *at + SLOW_TIME_MIN {
-                paths.remove(&pattern);
-            }
+    pub(super) fn note_answer(&self, request: MethodAndPath<'_>, took: Duration) {
+        let state = &mut *self.0.lock();
+        let answers = if took > SLOW || state.counts.requests <= COUNTED_MAX { 1 } else { SAMPLE };
+        if state.counts.requests.is_multiple_of(answers) {
+            state.habits.add(request, took, answers);
         }
     }
 
-    /// Learns how long a path takes. Returns whether this answer is slow, as most of its path have been.
-    pub(super) fn is_usual_wait(&self, path: &str, latency: Duration) -> bool {
-        let (state, is_slow) = (&mut *self.0.lock(), latency > SLOW);
-        let weight = if is_slow || state.counts.requests <= COUNTED_MAX { 1 } else { SAMPLE };
-        if !state.counts.requests.is_multiple_of(weight) {
-            return false;
-        }
-        let pattern = path_pattern(path);
-        if state.habits.len() >= HABITS_MAX && !state.habits.contains_key(&pattern) {
-            let rarest = state.habits.iter().filter(|_| is_slow).min_by_key(|(_, it)| it[0] + it[1]);
-            let Some(rarest) = rarest.map(|(key, _)| key.clone()) else { return false };
-            state.habits.remove(&rarest);
-        }
-        let counts = state.habits.entry(pattern).or_default();
-        counts[usize::from(is_slow)] += weight;
-        is_slow && counts[1] > counts[0].max(2)
+    /// Returns whether a response is slow, as most of its path are.
+    pub(super) fn is_usual_wait(&self, request: MethodAndPath<'_>, latency: Duration) -> bool {
+        latency > SLOW && self.0.lock().habits.is_slow(request)
     }
 
     /// Returns whether a request hangs whose task has been silent for this time.
-    pub(super) fn hangs(&self, path: &str, silence: Duration) -> bool {
-        silence >= HANG_TIME && !self.0.lock().slow_paths.contains_key(&path_pattern(path))
+    pub(super) fn hangs(&self, request: MethodAndPath<'_>, silence: Duration) -> bool {
+        self.0.lock().habits.hangs(request, silence)
     }
 
     /// Lists a request until the result is dropped.
@@ -130,24 +88,46 @@ impl Drop for HangingRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::site::habits::HANG_TIME;
 
-    #[test]
-    fn wait_is_usual_only_on_a_path_that_was_not_quick() {
-        let tally = RouteTally::default();
-        (0..100).for_each(|_| assert!(!tally.is_usual_wait("/cart", SLOW / 2)));
-        let usual = |path| (0..50).filter(|_| tally.is_usual_wait(path, 3 * SLOW)).count();
-        assert_eq!([usual("/poll/1"), usual("/poll/2"), usual("/cart")], [48, 50, 0]);
+    fn answer(tally: &RouteTally, request: MethodAndPath<'_>, took: Duration, count: u64) {
+        for _ in 0..count {
+            tally.add(1, false);
+            tally.note_answer(request, took);
+        }
     }
 
     #[test]
-    fn request_hangs_only_on_a_path_that_is_usually_quick() {
-        let tally = RouteTally::default();
-        tally.note_answer("/poll/1", 10 * HANG_TIME, || Duration::ZERO);
-        assert_eq!(["/poll/2", "/cart"].map(|path| tally.hangs(path, HANG_TIME)), [false, true]);
-        assert!(!tally.hangs("/cart", HANG_TIME / 2));
-        for (now, hangs) in [(SLOW_TIME_MIN / 2, false), (SLOW_TIME_MIN, true)] {
-            (0..QUICK_ANSWERS_MIN).for_each(|_| tally.note_answer("/poll/3", Duration::ZERO, || now));
-            assert_eq!(tally.hangs("/poll/2", HANG_TIME), hangs);
+    fn path_is_slow_if_most_of_its_answers_are() {
+        for (case, quick, slow, is_slow) in [
+            ("no answer yet", 0, 0, false),
+            ("a cold cache", 0, 2, false),
+            ("one export", 10, 1, false),
+            ("an incident", 100, 50, false),
+            ("as many of each", 5, 5, false),
+            ("a long poll", 0, 3, true),
+            ("a long poll with some news", 10, 11, true),
+            ("sampled quick answers", 4 * COUNTED_MAX, 3 * COUNTED_MAX, false),
+        ] {
+            let tally = RouteTally::default();
+            answer(&tally, ("GET", "/orders/1"), SLOW / 2, quick);
+            answer(&tally, ("GET", "/orders/2"), 3 * SLOW, slow);
+            let next = ("GET", "/orders/3");
+            assert_eq!(tally.is_usual_wait(next, HANG_TIME), is_slow, "{case}");
+            assert_eq!(tally.hangs(next, HANG_TIME), !is_slow, "{case}");
+            assert!(!tally.is_usual_wait(next, SLOW) && !tally.hangs(next, HANG_TIME / 2), "{case}");
         }
+    }
+
+    #[test]
+    fn long_poll_is_slow_beside_quick_posts_and_a_scanner() {
+        let tally = RouteTally::default();
+        answer(&tally, ("POST", "/socket"), Duration::ZERO, 100);
+        for length in 1..500 {
+            answer(&tally, ("GET", &"/scan".repeat(length)), Duration::ZERO, 1);
+        }
+        answer(&tally, ("GET", "/socket"), 10 * HANG_TIME, 3);
+        let requests = [("GET", "/socket"), ("POST", "/socket"), ("GET", "/cart")];
+        assert_eq!(requests.map(|request| tally.hangs(request, HANG_TIME)), [false, true, true]);
     }
 }
