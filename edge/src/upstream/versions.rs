@@ -5,12 +5,12 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Method, StatusCode};
 use parking_lot::Mutex;
+use skep_common::request_path::path_pattern;
 
 use super::deliver::Delivery;
 use super::directory::UpstreamDirectory;
@@ -29,6 +29,9 @@ const REPEAT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// A new task may answer only with 502 or 503 for this time, because it still starts. Probes judge it meanwhile.
 const START_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// The versions take turns for each of so many groups of paths. Further paths share a group.
+const PATH_GROUPS: u64 = 1_024;
 
 /// The two versions of a route.
 pub(crate) struct RouteVersions {
@@ -49,12 +52,25 @@ struct ServedVersion {
 
 #[derive(Default)]
 struct VersionTally {
-    turn: AtomicU64,
+    /// The next turn of each group of paths.
+    turns: Mutex<HashMap<u64, u64>>,
     /// The time at which the start of each new task ends.
     starts: Mutex<HashMap<Arc<str>, Duration>>,
 }
 
 impl VersionTally {
+    /// Returns the turn of a request. With one counter for all paths, a client that asks for two paths in turn
+    /// would never show one of them to the newest version.
+    fn take_turn(&self, head: &RequestHead) -> u64 {
+        let group = tag(&format!("{} {}", head.method, path_pattern(head.target.path()))) % PATH_GROUPS;
+        let mut turns = self.turns.lock();
+        // Rare paths must not all begin with the same version.
+        let first = turns.len() as u64;
+        let next = turns.entry(group).or_insert(first);
+        *next += 1;
+        *next - 1
+    }
+
     /// Notes the response of a new task.
     fn note_start(&self, result: &DeliveryResult) {
         let Ok(reply) = result else { return };
@@ -142,7 +158,7 @@ impl RouteVersions {
     /// Chooses the version of the session. Otherwise, each task gets the same share.
     fn choose(&self, request: &Delivery<'_>) -> Option<usize> {
         let [earlier, newest] = &self.versions;
-        let position = self.tally.turn.fetch_add(1, Ordering::Relaxed).checked_rem(earlier.share + newest.share)?;
+        let position = self.tally.take_turn(request.head).checked_rem(earlier.share + newest.share)?;
         if let Some(session) = request.affinity {
             return Some(if self.earlier_tasks.contains(&session.task) { EARLIER } else { NEWEST });
         }

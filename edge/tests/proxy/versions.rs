@@ -87,6 +87,16 @@ async fn unjudged_route_repeats_a_missing_page_but_no_failure() {
 }
 
 #[tokio::test]
+async fn both_versions_get_each_path_of_a_client_that_alternates() {
+    let site = TwoVersions::start().await;
+    let mut answers = Vec::new();
+    for path in ["/", "/orders/1", "/", "/orders/2"] {
+        answers.push(site.front.get(path, &[]).await.headers()["task"].clone());
+    }
+    assert!(answers[0] != answers[2] && answers[1] != answers[3], "{answers:?}");
+}
+
+#[tokio::test]
 async fn script_that_gets_html_is_repeated() {
     let site = TwoVersions::start().await;
     for (path, answers) in [("/app-1.js", "old 200, old 200"), ("/orders", "new 200, old 200")] {
