@@ -53,6 +53,11 @@ impl<'a> ProbedRoute<'a> {
         self.route.key() != other.key() && self.spec.routes.iter().any(|route| route.key() == other.key())
     }
 
+    /// Returns the ids of the tasks, in the order of their turns.
+    pub(super) fn task_ids(&self) -> impl Iterator<Item = String> {
+        self.tasks.iter().map(|(_, task)| task.id.to_string())
+    }
+
     /// Returns a probe and its node. Each turn takes the next task.
     pub(super) fn probe(&self, turn: usize) -> (NodeId, pb::TaskProbe) {
         let (node, task) = self.tasks[turn % self.tasks.len()];

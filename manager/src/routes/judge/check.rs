@@ -77,6 +77,8 @@ pub(super) struct RouteCheck {
     pub(super) end: String,
     /// The task of the last probe.
     pub(super) task: String,
+    /// Whether the old version had a page for the probe.
+    had_page: bool,
 }
 
 impl RouteCheck {
@@ -86,6 +88,7 @@ impl RouteCheck {
 
     /// Returns the state of the route. No other function decides about it.
     pub(super) fn advance(&mut self, demand: Demand, excuse: Excuse, now: Moment) -> CheckState {
+        self.had_page = demand == Demand::Page;
         let passes = |result: pb::ProbeResult| match demand {
             Demand::Nothing => true,
             Demand::Protocol => !is_misdirected(result),
@@ -106,6 +109,11 @@ impl RouteCheck {
             _ if self.results < PROBES_MIN && !self.is_asking() && self.sent > self.results => CheckState::Unheard,
             _ => CheckState::Probing,
         }
+    }
+
+    /// Returns the last result if it has a status such as 401, where the old version had a page.
+    pub(super) fn refusal(&self) -> Option<pb::ProbeResult> {
+        self.last.filter(|last| self.had_page && (400..500).contains(&last.status))
     }
 
     pub(super) fn is_asking(&self) -> bool {

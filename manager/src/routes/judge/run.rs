@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::check::{CheckKey, ProbeOrder};
 use super::scope::ReleaseScope;
 use super::trial::{ReleaseTrial, TrialOrders};
-use super::visits::LogOrder;
+use super::visits::{LogOrder, by_last_visit};
 use crate::policy::Findings;
 use crate::routes::run::watch::{known_broken, record_broken};
 use crate::store::{Change, Release, Store, Topics, Transaction};
@@ -42,6 +42,8 @@ const PAUSE_FACTOR: u32 = 4;
 /// The reply to a question of the judge.
 enum EdgeAnswer {
     Probe(Release, CheckKey, Option<Box<pb::EdgeReply>>),
+    /// The reply to the probe that shows whether the task with this id has started.
+    Start(Release, String, Option<Box<pb::EdgeReply>>),
     Backend(Release, ServiceId, Option<bool>),
     Logs(Release, Vec<(NodeId, pb::EdgeReply)>),
     /// A write of records has ended.
@@ -143,6 +145,13 @@ impl ReleaseJudge<'_> {
         let probes = orders.probes.into_iter().map(|order| probe(store, release.clone(), order, self.began).boxed());
         self.questions.extend(probes);
         self.questions.extend(orders.log.map(|order| read_logs(store, release.clone(), order, self.began).boxed()));
+        for (node, probe) in orders.starts {
+            let (release, task) = (release.clone(), probe.task.clone());
+            self.questions.push(Box::pin(async move {
+                let reply = store.ask_edge(node, pb::EdgeQuestion { probe: Some(probe), ..Default::default() }).await;
+                EdgeAnswer::Start(release, task, reply.map(Box::new))
+            }));
+        }
         for (service, node, listening_task) in orders.backends {
             let release = release.clone();
             self.questions.push(Box::pin(async move {
@@ -159,6 +168,11 @@ impl ReleaseJudge<'_> {
             EdgeAnswer::Probe(release, check, reply) => {
                 if let Some(trial) = self.trials.get_mut(&release) {
                     trial.receive_probe(&check, reply.as_deref(), now);
+                }
+            }
+            EdgeAnswer::Start(release, task, reply) => {
+                if let Some(trial) = self.trials.get_mut(&release) {
+                    trial.receive_start(&task, reply.as_deref(), now);
                 }
             }
             EdgeAnswer::Logs(release, logs) => {
@@ -191,17 +205,28 @@ async fn probe(store: &Store, release: Release, order: ProbeOrder, elected_at: I
     EdgeAnswer::Probe(release, order.check, store.ask_edge(order.node, question).await.map(Box::new))
 }
 
+/// Returns the nodes whose logs judge these services. In a large swarm, visitors may enter only at some nodes.
+async fn entry_nodes(store: &Store, services: &[String]) -> Vec<NodeId> {
+    let public = store.edges().table.borrow().as_ref().map(|table| table.public.clone()).unwrap_or_default();
+    let mut nodes = Vec::from_iter(public.into_iter().filter(|node| store.edges().streams.lock().contains_key(node)));
+    if nodes.len() > LOGS_MAX {
+        let question = |_| pb::EdgeQuestion { tail: 1, services: services.to_vec(), ..Default::default() };
+        nodes = by_last_visit(store.ask_edges(question).await);
+        nodes.truncate(LOGS_MAX);
+    }
+    nodes
+}
+
 async fn read_logs(store: &Store, release: Release, order: LogOrder, elected_at: Instant) -> EdgeAnswer {
     let public = || store.edges().table.borrow().as_ref().map(|table| table.public.clone());
     let is_connected = || public().is_some_and(|nodes| !nodes.into_iter().any(|node| store.is_unconnected(node)));
     while order.positions.is_none() && elected_at.elapsed() < LOGS_WAIT_MAX && !is_connected() {
         sleep(TICK).await;
     }
-    let positions = order.positions.unwrap_or_else(|| {
-        let nodes = public().unwrap_or_default();
-        let streams = store.edges().streams.lock();
-        nodes.into_iter().filter(|node| streams.contains_key(node)).take(LOGS_MAX).map(|node| (node, 0)).collect()
-    });
+    let positions = match order.positions {
+        Some(positions) => positions,
+        None => entry_nodes(store, &order.services).await.into_iter().map(|node| (node, 0)).collect(),
+    };
     let mut logs = Vec::new();
     for (node, after_ns) in positions {
         let services = order.services.clone();

@@ -120,6 +120,12 @@ impl<'a> ReleaseScope<'a> {
         routes
     }
 
+    /// Returns the ids of the ready tasks that run the newest program of a service.
+    pub(super) fn new_tasks(&self, service: &'a Service) -> impl Iterator<Item = String> {
+        let tasks = ready_tasks(self.state, service.id).map(|(_, task)| task);
+        tasks.filter(move |task| !runs_earlier_program(service, task)).map(|task| task.id.to_string())
+    }
+
     /// Returns whether the release must wait until a service without a ready task has one.
     pub(super) fn awaits_task_of(&self, service: &Service, is_late: bool) -> bool {
         let mut tasks = self.state.tasks_of(service.id);

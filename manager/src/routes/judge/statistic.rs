@@ -29,6 +29,15 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 const ANSWERS_WANTED: u64 = 50;
 pub(super) const DOUBT_TIME_MAX: Duration = Duration::from_secs(60);
 
+/// A doubt without any answer ends after this time without a request.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+/// A quiet site has this time for [`RARE_FAILURES`] requests. Then the release passes with a warning.
+const BREAKDOWN_TIME_MAX: Duration = Duration::from_secs(300);
+
+/// A request that has taken longer, such as a download, gives the other requests of its path no further time.
+const LONGEST_MAX: Duration = Duration::from_secs(45);
+
 /// A proxy may keep its connections to an old task until that ends. So many requests are wanted afterwards.
 const CERTAIN_WANTED: u64 = 5;
 
@@ -38,7 +47,7 @@ const RECOVERY_FAILURES: u64 = 7;
 /// Further paths are counted together.
 const PATHS_MAX: usize = 1_000;
 
-/// So many failures prove a breakdown of a path that is too rare in the baseline for the test.
+/// So many failures in a row prove a breakdown of a path that is too rare in the baseline for the test.
 const RARE_FAILURES: u64 = 10;
 
 /// A message names so many paths.
@@ -59,13 +68,17 @@ struct PathRequests {
     old_failures: u32,
     old_status: u32,
     old_answers_in_a_row: u64,
+    /// Whether it had a page around an earlier release, when other code may have answered.
+    had_earlier_page: bool,
     new: RequestCounts,
     /// The part of `new` that is certain to have met the new version, and the part of this that no warm-up explains.
     certain: RequestCounts,
     evidence: RequestCounts,
     /// Whether `certain` has an answer below 400. A refusal may come before the broken code runs.
     has_succeeded: bool,
-    /// Number of open requests that the new version has left without a response for [`PATIENCE`].
+    /// The longest time of a request that has not failed. A path with mostly quick answers may also serve long polls.
+    longest: Duration,
+    /// Number of open requests that the new version has left without a response for [`PATIENCE`] beyond `longest`.
     hanging: u64,
     /// Number of its last answers in a row with 4xx.
     refusals: u64,
@@ -82,19 +95,49 @@ impl PathRequests {
         is_flaky || (self.old_failures & 1 == 1 && self.new.requests + self.hanging > 0)
     }
 
-    /// Returns the times of its failures if the path had answers, and the new version has given none.
-    fn breakdown(&self) -> Option<(Moment, Moment)> {
-        let has_worked = self.old.requests > self.old.failures && !self.fails_in_both();
-        let RequestCounts { requests, failures } = self.certain;
-        self.failed.filter(|_| has_worked && !self.has_succeeded && failures > 1 && 2 * failures > requests)
+    /// Returns whether the last request before the release has got a page.
+    fn had_page(&self) -> bool {
+        if self.old.requests == 0 { self.had_earlier_page } else { (1..400).contains(&self.old_status) }
     }
 
-    /// Returns whether neither a burst nor chance explains a breakdown.
+    fn has_worked(&self) -> bool {
+        self.old.requests > self.old.failures || self.had_page()
+    }
+
+    /// Returns whether the old version has failed nothing, or nothing lately. At any share of random failures,
+    /// three answers and then [`RARE_FAILURES`] failures have a probability below [`SIGNIFICANCE`].
+    fn was_sound(&self) -> bool {
+        self.old.failures == 0 || self.old_answers_in_a_row >= 3
+    }
+
+    /// Returns whether the path had answers, and the new version has failed it and given none.
+    fn has_breakdown(&self) -> bool {
+        let RequestCounts { requests, failures } = self.with_hanging(self.certain);
+        self.has_worked() && !self.fails_in_both() && !self.has_succeeded && 2 * failures > requests
+    }
+
+    /// Returns the number of the requests that the new version has failed for certain.
+    fn new_failures(&self) -> u64 {
+        self.certain.failures + self.hanging
+    }
+
+    /// Returns whether neither a burst, a warm-up nor chance explains a breakdown.
     fn is_broken(&self) -> bool {
-        self.breakdown().is_some_and(|(first, last)| last >= first + BURST_TIME)
-            && self.evidence.failures >= FAILURES_MIN
-            && (fisher(self.evidence, self.old) < SIGNIFICANCE
-                || (self.old.failures == 0 && self.evidence.failures >= RARE_FAILURES))
+        let lasts = self.hanging > 0 || self.failed.is_some_and(|(first, last)| last >= first + BURST_TIME);
+        let evidence = self.with_hanging(self.evidence);
+        let has_enough = self.was_sound() && self.new_failures() >= RARE_FAILURES;
+        self.has_breakdown()
+            && lasts
+            && evidence.failures >= FAILURES_MIN
+            && (has_enough || fisher(evidence, self.old) < SIGNIFICANCE)
+    }
+
+    /// Returns whether further requests may soon prove or end a breakdown, in a stage that began at `since`.
+    fn is_in_doubt(&self, since: Moment, now: Moment) -> bool {
+        let (first, last) = self.failed.unwrap_or((since, since));
+        let time_max = if self.was_sound() { BREAKDOWN_TIME_MAX } else { DOUBT_TIME_MAX };
+        let goes_on = self.hanging > 0 || now < last + SILENCE_MAX;
+        self.has_breakdown() && goes_on && now < first.max(since) + time_max
     }
 
     fn with_hanging(&self, counts: RequestCounts) -> RequestCounts {
@@ -109,7 +152,7 @@ pub(super) struct RouteRequests {
     /// The times of the first and of the last failure of the new version.
     failed: Option<(Moment, Moment)>,
     answers_in_a_row: u64,
-    /// Whether a request is open that the old version would have answered by now.
+    /// Whether a request is open that the old version would probably have answered by now.
     pub(super) has_slow_request: bool,
 }
 
@@ -127,6 +170,12 @@ impl RouteRequests {
             path.old = RequestCounts::new(path.old_answers_in_a_row, 0);
         }
         (path.old_failures, path.old_status) = (path.old_failures << 1 | u32::from(has_failed), status);
+    }
+
+    /// Notes a page from the time of an earlier release. On a quiet site, nothing else may show that its path works.
+    /// It is not counted, because the failures of that time are not.
+    pub(super) fn add_earlier_page(&mut self, key: &str) {
+        self.path(key).had_earlier_page = true;
     }
 
     /// Adds a request of the new version. It is evidence once `warm_up` has passed since the first failure.
@@ -155,11 +204,17 @@ impl RouteRequests {
         }
     }
 
+    /// Notes how long a request has taken without a failure, in either version.
+    pub(super) fn add_duration(&mut self, key: &str, duration: Duration) {
+        let path = self.path(key);
+        path.longest = path.longest.max(duration.min(LONGEST_MAX));
+    }
+
     /// Adds an open request that the new version has left without a response for this time.
     pub(super) fn add_waiting(&mut self, key: &str, silence: Duration) {
         let Some(path) = self.paths.get_mut(key).filter(|it| it.old_failures & 1 == 0) else { return };
-        path.hanging += u64::from(silence >= PATIENCE);
-        self.has_slow_request |= path.old.requests > 0;
+        path.hanging += u64::from(silence >= path.longest + PATIENCE);
+        self.has_slow_request |= path.has_worked() && (silence > path.longest || !path.has_succeeded);
     }
 
     pub(super) fn forget_waiting(&mut self) {
@@ -186,7 +241,7 @@ impl RouteRequests {
     /// Says why the release fails, if it does.
     pub(super) fn proof(&self) -> Option<String> {
         self.proof_by_share().or_else(|| {
-            let paths = self.describe(|path| if path.is_broken() { path.certain.failures } else { 0 });
+            let paths = self.describe(|path| if path.is_broken() { path.new_failures() } else { 0 });
             (!paths.is_empty())
                 .then(|| format!("the new version fails each request for a path that has worked: {paths}"))
         })
@@ -205,14 +260,12 @@ impl RouteRequests {
 
     /// Returns whether a stage that began at `since` should wait for more requests. It never does so without a failure.
     pub(super) fn is_in_doubt(&self, since: Moment, now: Moment) -> bool {
-        let goes_on =
-            |(first, last): (Moment, Moment)| now < last + PATIENCE && now < first.max(since) + DOUBT_TIME_MAX;
-        if self.paths.values().filter(|path| path.old.requests > 1).filter_map(PathRequests::breakdown).any(goes_on) {
+        if self.paths.values().any(|path| path.is_in_doubt(since, now)) {
             return true;
         }
         let suspicion = self.suspicion(|path| path.new).or_else(|| self.suspicion(|path| path.certain));
         let Some(((first, last), (_, old))) = self.failed.zip(suspicion) else { return false };
-        let silence_max = if self.answers_in_a_row == 0 { DOUBT_TIME_MAX / 2 } else { PATIENCE };
+        let silence_max = if self.answers_in_a_row == 0 { SILENCE_MAX } else { PATIENCE };
         let goes_on = self.answers_in_a_row < ANSWERS_WANTED && now < last + silence_max;
         goes_on && old.requests > 1 && now < first.max(since) + DOUBT_TIME_MAX
     }
@@ -238,7 +291,7 @@ impl RouteRequests {
 
     /// Names the failures of the new version that the old one has too, or the others.
     pub(super) fn failures(&self, in_both: bool) -> String {
-        self.describe(|path| if path.fails_in_both() == in_both { path.certain.failures + path.hanging } else { 0 })
+        self.describe(|path| if path.fails_in_both() == in_both { path.new_failures() } else { 0 })
     }
 
     /// Says how the requests of the new version have ended, if it has had any.
@@ -255,22 +308,19 @@ impl RouteRequests {
     }
 
     /// Names the paths that had an answer, and get only 4xx.
-    fn refusals(&self) -> Option<String> {
+    pub(super) fn refusals(&self) -> Option<String> {
         // Each release drops some files with a hash in their names.
         let is_file = |key: &str| key.rsplit('/').next().is_some_and(|name| name.contains('.'));
-        let is_refused = |path: &PathRequests| (1..400).contains(&path.old_status) && path.refusals >= FAILURES_MIN;
+        let is_refused = |path: &PathRequests| path.had_page() && path.refusals >= FAILURES_MIN;
         let has_page = self.paths.iter().any(|(key, path)| is_refused(path) && !is_file(key));
         has_page.then(|| self.describe(|path| if is_refused(path) { path.refusals } else { 0 }))
     }
 
-    /// Returns the warnings for a release that passes.
-    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
-        let refused =
-            self.refusals().map(|paths| format!("the new version refuses requests that had an answer: {paths}"));
+    /// Returns a warning if a release that passes still seems to fail.
+    pub(super) fn warning(&self) -> Option<String> {
         let goes_on = self.suspicion(|path| path.certain).is_some_and(|(new, _)| new.failures >= self.answers_in_a_row);
-        let goes_on = goes_on || self.paths.values().any(|path| path.breakdown().is_some());
-        let failed = || format!("the new version fails, but too few requests prove it: {}", self.failures(false));
-        refused.into_iter().chain(goes_on.then(failed))
+        let goes_on = goes_on || self.paths.values().any(|path| path.has_breakdown() && path.new_failures() > 1);
+        goes_on.then(|| format!("the new version fails, but too few requests prove it: {}", self.failures(false)))
     }
 }
 
@@ -338,6 +388,37 @@ mod tests {
             route.add_new(path, answer(path == "orders"), Some(Duration::ZERO), Moment(second * 1_000));
         }
         assert!(route.proof().is_some_and(|why| why.contains("the earlier one 0 of 20")));
+    }
+
+    #[test]
+    fn quiet_site_waits_for_ten_failures_in_a_row() {
+        // Each row has the statuses before the release, the seconds between two requests, the number of requests
+        // that fail before the first answer, and the number of requests that prove the fault.
+        let rows: [(&[u32], u64, u64, Option<u64>); 7] = [
+            (&[200, 200, 200], 2, 99, Some(10)),
+            (&[200], 2, 99, Some(10)),
+            (&[200, 200, 200], 25, 99, Some(10)),
+            (&[500, 500, 500, 200, 200, 200], 2, 99, Some(10)),
+            (&[500, 500, 500, 200], 2, 99, None),
+            (&[200, 200, 200], 2, 9, None),
+            (&[], 2, 99, None),
+        ];
+        for (old, pause, failures, expected) in rows {
+            for warm_up in [Duration::ZERO, PATIENCE] {
+                let mut route = RouteRequests::default();
+                old.iter().for_each(|status| route.add_old("orders", answer(*status == 500)));
+                let mut proven_by = None;
+                for number in 1..=20 {
+                    let at = |number: u64| Moment(number * pause * 1_000);
+                    route.add_new("orders", answer(number <= failures), Some(warm_up), at(number - 1));
+                    proven_by = route.proof().map(|_| number);
+                    if proven_by.is_some() || !route.is_in_doubt(Moment(0), at(number)) {
+                        break;
+                    }
+                }
+                assert_eq!(proven_by, expected, "{old:?}, {pause} s, {failures} failures, {warm_up:?}");
+            }
+        }
     }
 
     #[test]

@@ -1,18 +1,26 @@
 //! Plays trials against nodes whose answers the tests choose.
 
+#[path = "../../../../edge/src/site/habits.rs"]
+mod habits;
+mod site;
+#[path = "../../../../tests/cluster/releases/verdict_table.rs"]
+mod verdict_table;
+mod verdicts;
+
 use std::assert_matches;
 use std::time::Duration;
 
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{
-    DesiredState, Moment, ServiceId, ServiceName, ServiceSpec, Slot, TaskId, TaskState, UpdateState, UpdateStatus,
+    DesiredState, Mode, Moment, ServiceId, ServiceName, ServiceSpec, Slot, TaskId, TaskState, UpdateState, UpdateStatus,
 };
 use skep_proto::pb::{self, ProbeFailure, ReleaseWait};
 
 use super::scope::ReleaseScope;
+use super::starts::START_TIME_MAX;
 use super::statistic::{DOUBT_TIME_MAX, PATIENCE};
 use super::trial::{ReleaseTrial, TrialOrders};
-use super::visits::START_TIME_MAX;
+use super::visits::by_last_visit;
 use crate::fixture::{World, node_id, replicated};
 use crate::policy::TrialStage::{After, Before, Beside};
 use crate::policy::{Finding, TrialStage, TrialWait};
@@ -50,6 +58,8 @@ struct Shop {
     trial: ReleaseTrial,
     now: Moment,
     probes: Vec<pb::TaskProbe>,
+    /// The reply of a new task to the question whether it has started.
+    start_reply: Reply,
     /// The requests of visitors in each reading of the logs, which are half a second apart.
     visits: Vec<pb::RequestRecord>,
     /// Whether the old task of `api` accepts connections.
@@ -87,6 +97,7 @@ impl Shop {
             trial,
             now: Moment(0),
             probes: Vec::new(),
+            start_reply: Status(200),
             visits: Vec::new(),
             is_api_listening: true,
         }
@@ -125,6 +136,9 @@ impl Shop {
         for order in orders.probes {
             self.trial.receive_probe(&order.check, reply.message().as_ref(), self.now);
             self.probes.push(order.probe);
+        }
+        for (_, probe) in orders.starts {
+            self.trial.receive_start(&probe.task, self.start_reply.message().as_ref(), self.now);
         }
         for (service, ..) in orders.backends {
             self.trial.baseline.receive_backend(service, Some(self.is_api_listening));
@@ -483,6 +497,47 @@ fn open_requests_hold_a_release_and_fail_it_when_they_hang() {
     assert_eq!(shop.report().wait(), ReleaseWait::SlowRequest);
     shop.visits = open(10_000_000);
     assert!(failure(shop.play(After, Status(200))).contains("POST a.test/cart hung (3 times)"));
+}
+
+#[test]
+fn request_that_hangs_on_an_unknown_task_counts_once_all_new_tasks_have_started() {
+    let mut shop = Shop::new();
+    shop.visits = vec![visit("POST /cart", 200)];
+    shop.begin(shop.web, Status(200), |spec| spec.mode = Mode::Replicated { replicas: 2 });
+    start_task(&mut shop.world, shop.web);
+    let second = shop.world.task(shop.web, Slot::Replica(2));
+    shop.world.place();
+    shop.world.report(second, TaskState::Running);
+    let open = pb::RequestRecord { task: String::new(), spec_version: 2, ..visit("POST /cart", 0) };
+    shop.start_reply = NoResponse(ProbeFailure::Silent);
+    shop.serve(Beside, &vec![pb::RequestRecord { duration_us: 30_000_000, ..open }; 3], PATIENCE);
+    shop.assert_held(Beside, Status(200), 3 * PATIENCE);
+    shop.start_reply = Status(404);
+    let (finding, time) = shop.play(Beside, Status(200));
+    assert!((PATIENCE..2 * PATIENCE).contains(&time), "{time:?}");
+    assert!(failure((finding, time)).contains("POST a.test/cart hung (3 times)"));
+}
+
+#[test]
+fn hanging_path_is_not_hidden_by_a_busy_one_or_by_an_export() {
+    let busy = vec![visit("GET /orders/1", 200); 99];
+    let export = pb::RequestRecord { duration_us: 600_000_000, ..visit("POST /cart", 200) };
+    let mut shop = Shop::new().replace_backend(&[busy.clone(), vec![export]].concat());
+    let open = pb::RequestRecord { duration_us: 55_000_000, ..visit("POST /cart", 0) };
+    shop.serve(After, &busy, DOUBT_TIME_MAX);
+    shop.serve(After, &[busy, vec![open; 3]].concat(), PATIENCE / 2);
+    let why = failure(shop.play(After, Status(200)));
+    assert!(why.starts_with("the new version fails each request") && why.contains("/cart hung (3 times)"), "{why}");
+}
+
+#[test]
+fn large_swarm_is_judged_where_visitors_have_entered_last() {
+    let visited = |times: &[u64]| {
+        let records = times.iter().map(|time| pb::RequestRecord { time_ns: *time, ..Default::default() }).collect();
+        Some(pb::EdgeReply { records, ..Default::default() })
+    };
+    let replies = (1..).map(node_id).zip([visited(&[]), None, visited(&[5]), visited(&[7])]);
+    assert_eq!(by_last_visit(replies.collect()), [4, 3, 1].map(node_id));
 }
 
 #[test]

@@ -11,8 +11,9 @@ use skep_proto::pb::{self, ProbeFailure, ReleaseWait};
 use super::baseline::Baseline;
 use super::check::{CheckKey, CheckState, Demand, Excuse, ProbeOrder, RouteCheck, RouteId, SHORT_WAIT};
 use super::scope::{ReleaseScope, Side};
+use super::starts::START_TIME_MAX;
 use super::statistic::{DOUBT_TIME_MAX, PATIENCE};
-use super::visits::{LogOrder, START_TIME_MAX, VisitLog};
+use super::visits::{LogOrder, VisitLog};
 use crate::policy::{Finding, TrialStage, TrialWait};
 use crate::routes::probes::{ProbedRoute, explain, is_answer, is_misdirected};
 
@@ -37,6 +38,8 @@ enum Verdict {
 #[derive(Default)]
 pub(super) struct TrialOrders {
     pub(super) probes: Vec<ProbeOrder>,
+    /// The probes that only show whether a new task has started.
+    pub(super) starts: Vec<(NodeId, pb::TaskProbe)>,
     pub(super) log: Option<LogOrder>,
     /// The tasks of which the trial must know whether they accept connections.
     pub(super) backends: Vec<(ServiceId, NodeId, String)>,
@@ -119,6 +122,10 @@ impl ReleaseTrial {
         for route in &routes {
             verdicts.push((route.route.key(), self.by_probes(scope, route, now, orders)));
             verdicts.push((route.route.key(), self.by_visits(scope, route, now)));
+            let has_slow_request = self.visits.routes.get(&route.route.key()).is_some_and(|it| it.has_slow_request);
+            if has_slow_request && scope.own.is_some_and(|own| own.id == route.service) {
+                orders.starts.extend(self.visits.starts.order(route, now));
+            }
         }
         for service in scope.routed_services().filter(|it| routes.iter().all(|route| route.service != it.id)) {
             let had_answer = self.baseline.results().any(|(id, _, result)| id.0 == service.id && is_answer(result));
@@ -276,9 +283,14 @@ impl ReleaseTrial {
             return;
         };
         check.receive(reply, now);
-        if !is_baseline && reply.and_then(|it| it.probe).is_some_and(is_answer) {
-            self.visits.started.extend([None, Some(check.task.clone())]);
+        if !is_baseline {
+            self.visits.starts.note_probe(&check.task, reply, now);
         }
+    }
+
+    /// Takes the reply of a node to one of [`TrialOrders::starts`].
+    pub(super) fn receive_start(&mut self, task: &str, reply: Option<&pb::EdgeReply>, now: Moment) {
+        self.visits.starts.note_probe(task, reply, now);
     }
 
     /// Takes the access logs of the nodes that have answered.
@@ -309,9 +321,13 @@ impl ReleaseTrial {
                 evidence => evidence.unwrap_or_else(|| "nothing, because its node did not answer".to_owned()),
             };
             lines.push(format!("{key}: {evidence}"));
-            report
-                .warnings
-                .extend(requests.filter(|_| self.baseline.can_affect(*service)).iter().flat_map(|it| it.warnings()));
+            if self.baseline.can_affect(*service) {
+                let of_probe = || check.refusal().map(|last| explain(&check.route, last, &check.end));
+                if let Some(paths) = requests.and_then(|it| it.refusals()).or_else(of_probe) {
+                    report.warnings.push(format!("the new version refuses requests that had an answer: {paths}"));
+                }
+                report.warnings.extend(requests.and_then(|it| it.warning()));
+            }
             if self.known_broken.contains(key) {
                 let probe = check.last.filter(|it| !is_answer(*it)).map(|last| explain(&check.route, last, &check.end));
                 let failures = probe.or_else(|| Some(requests?.failures(true)).filter(|it| !it.is_empty()));

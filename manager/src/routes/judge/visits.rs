@@ -2,6 +2,7 @@
 //!
 //! A request says which version has got it only while the edge knows two. Otherwise, the tasks that run tell.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -9,11 +10,12 @@ use skep_proto::model::{Moment, NodeId, ServiceId};
 use skep_proto::pb;
 
 use super::scope::{ReleaseScope, Side};
+use super::starts::{START_TIME_MAX, TaskStarts};
 use super::statistic::{Answer, PATIENCE, RouteRequests};
 use crate::policy::{path_key, release_version};
 
-/// Until this time, silence and the statuses 502 and 503 can mean that the program still starts.
-pub(super) const START_TIME_MAX: Duration = Duration::from_secs(60);
+/// An edge may send requests to a new task so long before the leader learns that the task is ready.
+const REPORT_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// The time from one reading to the next.
 const READ_PAUSE: Duration = Duration::from_millis(500);
@@ -35,8 +37,7 @@ pub(super) struct VisitLog {
     positions: BTreeMap<NodeId, u64>,
     /// The last reading before the first one that met the new version.
     new_since: Option<Moment>,
-    /// The tasks that have given the new version's first answer. `None` stands for an unknown one.
-    pub(super) started: BTreeSet<Option<String>>,
+    pub(super) starts: TaskStarts,
     /// By the key of the route.
     pub(super) routes: BTreeMap<String, RouteRequests>,
 }
@@ -49,6 +50,13 @@ fn answer_of(record: &pb::RequestRecord) -> Option<Answer> {
     let has_failed = record.has_failed();
     (has_failed || (!record.task.is_empty() && (1..499).contains(&record.status)))
         .then_some(Answer { status: record.status, has_failed })
+}
+
+/// Returns the nodes of these replies. The node with the newest request is the first.
+pub(super) fn by_last_visit(replies: Vec<(NodeId, Option<pb::EdgeReply>)>) -> Vec<NodeId> {
+    let mut replies = Vec::from_iter(replies.into_iter().filter_map(|(node, reply)| Some((node, reply?))));
+    replies.sort_by_key(|(_, reply)| Reverse(reply.records.last().map(|record| record.time_ns)));
+    replies.into_iter().map(|(node, _)| node).collect()
 }
 
 impl VisitLog {
@@ -81,6 +89,7 @@ impl VisitLog {
         }
         let mut records = Vec::from_iter(replies.iter().flat_map(|(_, reply)| &reply.records));
         records.sort_by_key(|record| record.time_ns);
+        records.extend(replies.iter().flat_map(|(_, reply)| &reply.waiting));
         let Some(earlier) = std::mem::replace(&mut self.read_at, self.reading_since.take()) else {
             return self.add_baseline(scope, records);
         };
@@ -89,55 +98,74 @@ impl VisitLog {
             self.new_since.get_or_insert(earlier);
         }
         let new_time = self.new_since.map(|since| now.since(since));
+        let is_early = new_time.is_none_or(|time| time < START_TIME_MAX);
         self.routes.values_mut().for_each(RouteRequests::forget_waiting);
-        for record in records.into_iter().chain(replies.iter().flat_map(|(_, reply)| &reply.waiting)) {
+        for record in records {
             let Some((service, route)) = scope.route_of(record) else { continue };
             let (key, duration) = (path_key(route, record), Duration::from_micros(record.duration_us));
+            let is_open = record.status == 0;
             let is_beside_old = || scope.side(deaf, Some(service.id)) == Some(Side::Old);
             let (side, warm_up) = match record.spec_version {
-                0 if record.status == 0 && Some(duration) > new_time => continue,
+                0 if is_open && new_time.is_some_and(|time| duration > time + REPORT_DELAY_MAX) => continue,
                 0 => (side, settled_at.filter(|at| *at <= earlier).map(|_| PATIENCE)),
                 number if number == release_version(service) => (Some(Side::New), Some(Duration::ZERO)),
                 _ => (is_beside_old().then_some(Side::Old), None),
             };
-            let is_early = new_time.is_none_or(|time| time < START_TIME_MAX);
-            if side == Some(Side::New) && !self.has_started(record) && is_early {
-                continue;
-            }
             let requests = self.routes.entry(route.key()).or_default();
-            match (side, answer_of(record)) {
-                (Some(Side::New), _) if record.status == 0 => requests.add_waiting(&key, duration),
-                (Some(Side::New), Some(answer)) => {
-                    if record.repeat_status >= 500 && is_beside_old() {
-                        requests.add_old(&key, Answer { status: record.repeat_status, has_failed: true });
-                    }
-                    requests.add_new(&key, answer, warm_up, now);
+            match side {
+                None => continue,
+                Some(Side::Old) => {
+                    add_old(requests, &key, record);
+                    continue;
                 }
-                (Some(Side::Old), Some(answer)) => requests.add_old(&key, answer),
-                _ => {}
+                Some(Side::New) => self.starts.note_request(record, now),
+            }
+            // The time for which the program has been able to answer.
+            let uptime = match self.starts.of(record, scope.new_tasks(service)) {
+                Some(started_at) => Some(now.since(started_at)),
+                None if is_early => None,
+                None => Some(Duration::MAX),
+            };
+            if is_open {
+                requests.add_waiting(&key, duration.min(uptime.unwrap_or_default()));
+            } else if let Some(answer) = answer_of(record)
+                && uptime.is_some()
+            {
+                if record.repeat_status >= 500 && is_beside_old() {
+                    requests.add_old(&key, Answer { status: record.repeat_status, has_failed: true });
+                }
+                if !answer.has_failed {
+                    requests.add_duration(&key, duration);
+                }
+                requests.add_new(&key, answer, warm_up, now);
             }
         }
-    }
-
-    /// Notes an answer of the new version. Returns `false` if its task has given only 502, 503 or silence so far.
-    fn has_started(&mut self, record: &pb::RequestRecord) -> bool {
-        // A repeat names the task of the other version, and a proxy may hide the new task.
-        let task = (record.spec_version != 0 && record.first_status == 0).then(|| record.task.clone());
-        let status = if record.first_status == 0 { record.status } else { record.first_status };
-        if !record.task.is_empty() && !matches!(status, 0 | 499 | 502 | 503) {
-            self.started.insert(task.clone());
-        }
-        self.started.contains(&task)
     }
 
     fn add_baseline(&mut self, scope: &ReleaseScope<'_>, records: Vec<&pb::RequestRecord>) {
         let other_times = scope.other_times();
-        for record in records.into_iter().filter(|record| record.spec_version == 0) {
-            let began = Moment((record.time_ns / 1_000).saturating_sub(record.duration_us) / 1_000);
-            let Some(((_, route), answer)) = scope.route_of(record).zip(answer_of(record)) else { continue };
-            if !other_times.iter().any(|time| time.contains(&began)) {
-                self.routes.entry(route.key()).or_default().add_old(&path_key(route, record), answer);
+        for record in records {
+            // The time of an open request is its beginning.
+            let before_us = if record.status == 0 { 0 } else { record.duration_us };
+            let began = Moment((record.time_ns / 1_000).saturating_sub(before_us) / 1_000);
+            let Some((_, route)) = scope.route_of(record) else { continue };
+            let (requests, key) = (self.routes.entry(route.key()).or_default(), path_key(route, record));
+            if record.spec_version == 0 && !other_times.iter().any(|time| time.contains(&began)) {
+                add_old(requests, &key, record);
+            } else if answer_of(record).is_some_and(|answer| !answer.has_failed && answer.status < 400) {
+                requests.add_earlier_page(&key);
             }
         }
+    }
+}
+
+/// Adds a request that the old version has got. It may still be open.
+fn add_old(requests: &mut RouteRequests, key: &str, record: &pb::RequestRecord) {
+    let answer = answer_of(record);
+    if record.status == 0 || answer.is_some_and(|it| !it.has_failed) {
+        requests.add_duration(key, Duration::from_micros(record.duration_us));
+    }
+    if let Some(answer) = answer {
+        requests.add_old(key, answer);
     }
 }
