@@ -10,6 +10,7 @@ mod judged;
 mod losses;
 mod project;
 mod ring;
+mod verdict_table;
 mod verdicts;
 
 use std::sync::mpsc::channel;

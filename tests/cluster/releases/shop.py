@@ -17,6 +17,8 @@ def misbehave():
         return redirect(request.url.replace("http:", request.headers.get("X-Forwarded-Proto", "http") + ":"))
     if BUG == "forbidden":
         abort(403)
+    if BUG == "unauthorized":
+        abort(401)
     if request.path == "/" and BUG != "all":
         return redirect("/login") if BUG == "login" else None
     if BUG == "missing":
@@ -31,4 +33,5 @@ def misbehave():
 @app.route("/", defaults={"path": ""})
 @app.route("/<path:path>", methods=["GET", "POST"])
 def page(path):
+    time.sleep(int(request.args.get("wait", 0)))
     return f"{os.environ['VERSION']} {int(request.args.get('page', 1))}"
