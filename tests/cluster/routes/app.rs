@@ -1,6 +1,6 @@
 //! The application behind the routes of the tests. `site.rs` compiles it as a program of its own, so that a
 //! request costs only microseconds. It answers with `$VERSION` and the path, and has no graceful shutdown.
-//! With `$BACKEND`, it is a proxy for that service.
+//! With `$BACKEND`, it is a proxy for that service. Paths that begin with `$HANG` get no answer.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, BufReader, Read, Result, Write};
@@ -45,9 +45,12 @@ fn serve(mut stream: &TcpStream) -> Result<()> {
             println!("endless response");
             continue;
         }
-        if path == "/slow" {
+        if path == "/slow" || path.ends_with("?export") {
             println!("slow request");
             thread::sleep(Duration::from_secs(4));
+        }
+        if env::var("HANG").is_ok_and(|start| path.starts_with(&start)) {
+            thread::sleep(Duration::MAX);
         }
         let (status, body) = match env::var("BACKEND") {
             Ok(backend) => ask(&backend, path).unwrap_or((502, String::new())),

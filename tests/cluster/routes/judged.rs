@@ -1,6 +1,7 @@
 //! Releases that pass their health check, but fail their requests.
 
 use std::thread;
+use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use skep_proto::pb;
@@ -12,6 +13,8 @@ use super::{USERS, assert_has};
 use crate::support::{CommandResult, Machine, SOON, can_run, wait_for, wait_for_value};
 
 const ROLLED_BACK: i32 = 3;
+
+const VISIT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Checks that a deploy was rolled back for a reason, and that gRPC and the history say the same.
 #[track_caller]
@@ -65,6 +68,47 @@ fn visitors_get_whole_pages_and_roll_back_failing_code() {
     assert_rolled_back(manager, "shop", release("VERSION=3, FAIL=/version"), "GET shop.test/version got 500 (");
     assert_eq!(visitors.count("GET /version", 500), 0, "the old version answers the repeats");
     assert_eq!(get(&swarm, 1, "http://shop.test"), "2 /");
+}
+
+#[test]
+fn hang_on_another_node_and_crash_are_rolled_back_and_a_good_release_fails_no_request() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm_with_app(1, 1);
+    let manager = &swarm.machines[0];
+    let place = format!("deploy: {{placement: {{constraints: [node.hostname=={}]}}, ", swarm.machines[1].hostname);
+    let release = |variables| {
+        // The monitor time is the default one, so that a hang is seen also on a busy machine.
+        let file = site(variables, "host: shop.test").replace("monitor: 2s", "monitor: 5s");
+        deploy(manager, "shop", &file.replace("deploy: {", &place))
+    };
+    // Returns the result of a release, and the answers other than those of the good versions.
+    let release_with_visitors = |variables, patience_s: u32| {
+        thread::scope(|scope| {
+            let release = scope.spawn(|| release(variables));
+            let mut failures = Vec::new();
+            while !release.is_finished() {
+                let answer = get(&swarm, 0, &format!("-m {patience_s} http://shop.test/orders"));
+                if !["1 /orders", "2 /orders"].contains(&answer.as_str()) {
+                    failures.push(answer);
+                }
+                thread::sleep(VISIT_PAUSE);
+            }
+            (release.join().unwrap(), failures)
+        })
+    };
+    release("VERSION=1").ok();
+    // One slow answer must not excuse the hang.
+    assert_eq!(get(&swarm, 0, "http://shop.test/orders?export"), "1 /orders?export");
+
+    let (result, failures) = release_with_visitors("VERSION=2", 60);
+    assert!(result.code == 0 && failures.is_empty(), "{failures:?} {result:?}");
+    let (result, failures) = release_with_visitors("VERSION=3, CRASH_IF=/app", 60);
+    assert!(result.code == ROLLED_BACK && failures.is_empty(), "{failures:?} {result:?}");
+    let (result, _) = release_with_visitors("VERSION=4, HANG=/orders", 3);
+    assert_rolled_back(manager, "shop", result, "GET shop.test/orders hung (");
+    assert_eq!(get(&swarm, 0, "http://shop.test/orders"), "2 /orders");
 }
 
 #[test]
