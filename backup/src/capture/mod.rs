@@ -3,10 +3,11 @@
 //! 1. A very short pause ends all `write` calls that are running.
 //! 2. `precopy` uploads the changed files while their programs run. `catalog` keeps the change time of
 //!    each file, and a quick hash of each piece.
-//! 3. In the real pause, `moment` lists all entries. It clones each file that may have changed, or
+//! 3. `rehearsal` ends the attempt if the real pause cannot succeed.
+//! 4. In the real pause, `moment` lists all entries. It clones each file that may have changed, or
 //!    compares it with the catalog and copies the differing pieces to a spool. It uses no network.
 //!    With `settled`, an unchanged file costs one system call.
-//! 4. After the pause, `moment` uploads these changes and the trees. The snapshots come last.
+//! 5. After the pause, `moment` uploads these changes and the trees. The snapshots come last.
 //!
 //! Without a pause, step 2 builds the trees. `streams` handles the sources that are no directories.
 //!
@@ -16,6 +17,7 @@
 mod catalog;
 mod moment;
 mod precopy;
+mod rehearsal;
 mod request;
 mod run;
 mod scratch;

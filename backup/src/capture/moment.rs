@@ -20,9 +20,9 @@ use crate::format::{ContentId, TreeNode, is_zero};
 use crate::job::Job;
 
 /// Comparing a smaller file is faster than cloning it, because a clone waits for the disk.
-const CLONE_BYTES_MIN: u64 = 32 << 20;
+pub(super) const CLONE_BYTES_MIN: u64 = 32 << 20;
 /// Each clone needs a descriptor. Further files are compared.
-const CLONES_MAX: usize = 512;
+pub(super) const CLONES_MAX: usize = 512;
 
 pub(super) struct PauseLimit<'a> {
     pub(super) job: &'a Job,
@@ -35,8 +35,13 @@ impl PauseLimit<'_> {
         if self.start.elapsed() < self.length {
             return self.job.check();
         }
+        Err(self.overrun())
+    }
+
+    /// Describes a pause that has reached its limit.
+    pub(super) fn overrun(&self) -> RepoError {
         let message = format!("the changed files could not be read in a pause of {}", go_duration(self.length));
-        Err(RepoError::new(RepoErrorKind::PauseExpired, message))
+        RepoError::new(RepoErrorKind::PauseTooLong(self.length), message)
     }
 }
 
@@ -71,10 +76,10 @@ enum FrozenPiece {
 }
 
 pub(super) struct FrozenTree {
-    root: CapturedFolder,
-    catalog: Catalog,
+    pub(super) root: CapturedFolder,
+    pub(super) catalog: Catalog,
     settled: SettledFiles,
-    index: SettledIndex,
+    pub(super) index: SettledIndex,
     listing: ScratchFile,
     spool: ScratchFile,
     clones: VecDeque<ScratchFile>,

@@ -22,6 +22,11 @@ pub trait Pause: Send + Sync {
     /// Lets the writers run. It follows every `freeze`, also a failed one. It must fail with
     /// [`crate::RepoErrorKind::PauseExpired`] if a writer may have run in between.
     async fn thaw(&self) -> Result<()>;
+    /// Returns the length of the pause in the last snapshot of these directories. It is zero if none is known, or
+    /// if a later pause was too long.
+    fn last_fitting(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// The origin of a snapshot's files.

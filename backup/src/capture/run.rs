@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::moment::{FrozenTree, PauseLimit};
 use super::precopy::{Cutoff, Precopy};
+use super::rehearsal::{EarlierPause, PauseOutlook};
 use super::scratch::WorkFolder;
 use super::settled::SettledFiles;
 use super::upload::Uploader;
@@ -59,12 +60,9 @@ fn run(request: CaptureRequest, job: &Job) -> Result<CaptureReport> {
     }
     let mut longest = Duration::ZERO;
     if let Some(pause) = request.pause.filter(|_| volumes.iter().any(|volume| volume.pending.is_some())) {
-        let mut attempt = || store_moment(&mut volumes, &mut Pauser { pause: &*pause, job, longest: &mut longest });
-        // The second pre-copy has less to upload, so fewer changes pile up behind it.
-        attempt().or_else(|error| match error.kind() {
-            RepoErrorKind::PauseExpired | RepoErrorKind::SpoolFull if !job.is_moment_fixed() => attempt(),
-            _ => Err(error),
-        })?;
+        let mut pauser = Pauser { pause: &*pause, job, longest: Duration::ZERO, has_overrun: false };
+        store_moment_or_retry(&mut volumes, &mut pauser)?;
+        longest = pauser.longest;
     }
     job.check()?;
     job.fix_moment();
@@ -72,9 +70,24 @@ fn run(request: CaptureRequest, job: &Job) -> Result<CaptureReport> {
     Ok(CaptureReport { snapshots: volumes.into_iter().map(commit).collect(), pause: longest })
 }
 
-fn store_moment(volumes: &mut [VolumeRun], pauser: &mut Pauser<'_>) -> Result<()> {
+/// Makes at most two attempts. The second pre-copy has less to upload, so fewer changes pile up behind it.
+fn store_moment_or_retry(volumes: &mut [VolumeRun], pauser: &mut Pauser<'_>) -> Result<()> {
+    let fitted = EarlierPause::Fitted(pauser.pause.last_fitting());
+    let Err(error) = store_moment(volumes, pauser, fitted) else { return Ok(()) };
+    let earlier = match error.kind() {
+        _ if pauser.job.is_moment_fixed() => return Err(error),
+        RepoErrorKind::PauseTooLong(_) if pauser.has_overrun => EarlierPause::Overran,
+        RepoErrorKind::PauseTooLong(_) | RepoErrorKind::PauseExpired => fitted,
+        RepoErrorKind::SpoolFull => EarlierPause::LackedRoom,
+        _ => return Err(error),
+    };
+    store_moment(volumes, pauser, earlier)
+}
+
+fn store_moment(volumes: &mut [VolumeRun], pauser: &mut Pauser<'_>, earlier: EarlierPause) -> Result<()> {
     let cutoff = Cutoff::before_pause();
-    pauser.during(|_| Ok(()))?;
+    let limit = pauser.during(|limit| Ok(limit.length))?;
+    let start = Instant::now();
     let mut copied = Vec::new();
     for volume in volumes {
         let Some(root) = volume.pending.clone() else { continue };
@@ -88,6 +101,9 @@ fn store_moment(volumes: &mut [VolumeRun], pauser: &mut Pauser<'_>) -> Result<()
     if copied.is_empty() {
         return Ok(());
     }
+    let precopy_bytes = copied.iter().map(|(_, volume)| volume.uploader.read_bytes).sum();
+    let outlook = PauseOutlook { job: pauser.job, limit, earlier, precopy_time: start.elapsed(), precopy_bytes };
+    outlook.check(&Vec::from_iter(copied.iter().map(|(tree, volume)| (tree, &volume.work))))?;
     let time = JsonTime::now();
     pauser.during(|limit| copied.iter_mut().try_for_each(|(tree, volume)| tree.record(&volume.work, limit)))?;
     pauser.job.fix_moment();
@@ -101,19 +117,31 @@ fn store_moment(volumes: &mut [VolumeRun], pauser: &mut Pauser<'_>) -> Result<()
 struct Pauser<'a> {
     pause: &'a dyn Pause,
     job: &'a Job,
-    longest: &'a mut Duration,
+    longest: Duration,
+    /// Whether a pause has reached its limit.
+    has_overrun: bool,
 }
 
 impl Pauser<'_> {
     /// Runs `work` while the writers are frozen. A cancellation cannot skip the thaw.
-    fn during(&mut self, work: impl FnOnce(&PauseLimit<'_>) -> Result<()>) -> Result<()> {
+    fn during<T>(&mut self, work: impl FnOnce(&PauseLimit<'_>) -> Result<T>) -> Result<T> {
         let job = self.job;
         job.check()?;
         let start = Instant::now();
-        let result =
-            job.runtime.block_on(self.pause.freeze()).and_then(|length| work(&PauseLimit { job, start, length }));
+        let limit = job.runtime.block_on(self.pause.freeze()).map(|length| PauseLimit { job, start, length });
+        let result = limit.as_ref().map_err(Clone::clone).and_then(work);
         let thawed = job.runtime.block_on(self.pause.thaw());
-        *self.longest = start.elapsed().max(*self.longest);
-        result.and(thawed)
+        let elapsed = start.elapsed();
+        self.longest = self.longest.max(elapsed);
+        let result = result.and_then(|value| thawed.map(|()| value));
+        let is_late = |kind| matches!(kind, RepoErrorKind::PauseExpired | RepoErrorKind::PauseTooLong(_));
+        match (result, limit) {
+            // The writers resume at the limit, which the work can notice before it looks at the time.
+            (Err(error), Ok(limit)) if is_late(error.kind()) && elapsed >= limit.length => {
+                self.has_overrun = true;
+                Err(limit.overrun())
+            }
+            (result, _) => result,
+        }
     }
 }

@@ -72,10 +72,7 @@ impl ScratchFile {
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<u64> {
         let offset = self.length;
         self.length += bytes.len() as u64;
-        if self.length > FILE_BYTES_MAX {
-            let message = format!("more than {} GiB changed while the snapshot was prepared", FILE_BYTES_MAX >> 30);
-            return Err(RepoError::new(RepoErrorKind::SpoolFull, message).into());
-        }
+        check_length(self.length)?;
         self.output.write_all(bytes).map(|()| offset)
     }
 
@@ -93,6 +90,20 @@ impl ScratchFile {
     pub(super) fn check_room(&self) -> io::Result<()> {
         self.output.get_ref().check_room(0)
     }
+
+    /// Fails if this many further bytes could not be appended.
+    pub(super) fn check_fits(&self, bytes: u64) -> io::Result<()> {
+        check_length(self.length + bytes)?;
+        self.output.get_ref().check_room(bytes)
+    }
+}
+
+fn check_length(bytes: u64) -> io::Result<()> {
+    if bytes <= FILE_BYTES_MAX {
+        return Ok(());
+    }
+    let message = format!("more than {} GiB changed while the snapshot was prepared", FILE_BYTES_MAX >> 30);
+    Err(RepoError::new(RepoErrorKind::SpoolFull, message).into())
 }
 
 struct GuardedFile {
@@ -101,8 +112,8 @@ struct GuardedFile {
 }
 
 impl GuardedFile {
-    fn check_room(&self, bytes: usize) -> io::Result<()> {
-        if free_bytes(&self.file)? >= self.reserve + bytes as u64 {
+    fn check_room(&self, bytes: u64) -> io::Result<()> {
+        if free_bytes(&self.file)? >= self.reserve + bytes {
             return Ok(());
         }
         let message = "the local disk has too little free space for the changes during the snapshot";
@@ -112,7 +123,7 @@ impl GuardedFile {
 
 impl Write for GuardedFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.check_room(bytes.len())?;
+        self.check_room(bytes.len() as u64)?;
         self.file.write(bytes)
     }
 

@@ -37,6 +37,8 @@ pub(super) struct Uploader {
     pub(super) job: Job,
     /// Present while the content is meant for a catalog.
     pub(super) hasher: Option<QuickHasher>,
+    /// The bytes that the last pass has read from files.
+    pub(super) read_bytes: u64,
     threads: usize,
     buffer: Vec<u8>,
     /// The directories that lead to the current entry.
@@ -49,7 +51,17 @@ impl Uploader {
     pub(super) fn new(targets: Vec<Result<SnapshotWriter>>, job: Job) -> Self {
         let threads = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
         let totals = SnapshotTotals::default();
-        Self { targets, job, hasher: None, threads, buffer: Vec::new(), open: Vec::new(), totals, top_tree: None }
+        Self {
+            targets,
+            job,
+            hasher: None,
+            read_bytes: 0,
+            threads,
+            buffer: Vec::new(),
+            open: Vec::new(),
+            totals,
+            top_tree: None,
+        }
     }
 
     /// Runs one pass over the source, and waits for its uploads. Returns `None` if no target is left.
@@ -60,6 +72,7 @@ impl Uploader {
         self.open.clear();
         self.totals = SnapshotTotals::default();
         self.hasher = None;
+        self.read_bytes = 0;
         self.buffer = vec![0; BATCH_BYTES];
         let result = pass(self).and_then(|value| self.each_target(SnapshotWriter::flush).map(|()| value));
         self.buffer = Vec::new();
@@ -119,6 +132,7 @@ impl Uploader {
         content.size = each_part(file, metadata, &mut buffer, &mut |part| {
             if let FilePart::Data(bytes) = part {
                 self.append(&mut content, bytes)?;
+                self.read_bytes += bytes.len() as u64;
                 return progress(bytes.len() as u64);
             }
             if hole.size == 0 {

@@ -187,17 +187,25 @@ pub(crate) async fn take(volume: CaptureVolume, pause: Option<Arc<dyn Pause>>) -
 pub(crate) const FREEZE: usize = 2;
 pub(crate) const THAW: usize = 3;
 
-struct ScriptedPause<F>(Mutex<(usize, F)>);
+struct ScriptedPause<F>(Mutex<(usize, F)>, Duration);
 
 /// Returns a pause that runs `script` for each freeze and thaw, with the number of the call.
 pub(crate) fn scripted(script: impl FnMut(usize) -> Outcome<()> + Send + 'static) -> Option<Arc<dyn Pause>> {
-    Some(Arc::new(ScriptedPause(Mutex::new((0, script)))))
+    limited(Duration::from_secs(600), script)
+}
+
+/// Like [`scripted`], with a limit for each pause.
+pub(crate) fn limited(
+    limit: Duration,
+    script: impl FnMut(usize) -> Outcome<()> + Send + 'static,
+) -> Option<Arc<dyn Pause>> {
+    Some(Arc::new(ScriptedPause(Mutex::new((0, script)), limit)))
 }
 
 #[async_trait]
 impl<F: FnMut(usize) -> Outcome<()> + Send> Pause for ScriptedPause<F> {
     async fn freeze(&self) -> Outcome<Duration> {
-        self.thaw().await.map(|()| Duration::from_secs(600))
+        self.thaw().await.map(|()| self.1)
     }
 
     async fn thaw(&self) -> Outcome<()> {

@@ -169,6 +169,74 @@ async fn expired_pause_is_tried_once_more() {
     }
 }
 
+/// No machine reads this file in 10 ms.
+const LARGE_TABLE: &str = "yes | head -c 256M > data/table";
+
+/// Takes a snapshot with short pauses, and runs `script` at the start of the real one. Returns the result and the
+/// number of freezes. Each pre-copy has one, in which nothing is read.
+async fn with_short_pause(bed: &Bed, limit_ms: u64, script: &'static str) -> (Outcome<SnapshotInfo>, usize) {
+    let (root, (sender, calls)) = (bed.path(""), mpsc::channel());
+    let pause = limited(Duration::from_millis(limit_ms), move |call| {
+        if call == FREEZE {
+            sh(&root, script);
+        }
+        sender.send(call).unwrap();
+        Ok(())
+    });
+    (take(bed.volume(), pause).await, calls.try_iter().count() / 2)
+}
+
+#[tokio::test]
+async fn pause_that_cannot_succeed_does_not_begin() {
+    let bed = Bed::new().await;
+    bed.sh(LARGE_TABLE);
+    let (result, freezes) = with_short_pause(&bed, 2, "").await;
+    let kind = result.unwrap_err().kind();
+    assert!(matches!(kind, RepoErrorKind::PauseTooLong(needed) if needed > Duration::from_millis(10)), "{kind:?}");
+    assert_eq!(freezes, 2);
+}
+
+#[tokio::test]
+async fn overrun_is_not_repeated_for_the_same_files() {
+    let bed = Bed::new().await;
+    let (result, freezes) = with_short_pause(&bed, 20, LARGE_TABLE).await;
+    assert!(matches!(result.unwrap_err().kind(), RepoErrorKind::PauseTooLong(_)));
+    assert_eq!(freezes, 3);
+}
+
+#[tokio::test]
+async fn slow_upload_prevents_no_pause() {
+    let bed = Bed::new().await;
+    bed.write("table", 1_000_000);
+    let mut delay = Some(Duration::from_secs(3));
+    bed.set_faults(move |verb, name| {
+        if verb == "put" && name.contains("data/") {
+            std::thread::sleep(delay.take().unwrap_or_default());
+        }
+        None
+    });
+    bed.assert_is_current(with_short_pause(&bed, 2_000, "").await.0.unwrap().id).await;
+}
+
+#[tokio::test]
+async fn file_that_is_cloned_prevents_no_pause() {
+    if lacks(&["root"]) {
+        return;
+    }
+    let disk = Disk::new("xfs", "400M");
+    let bed = Bed::inside(&disk.path()).await;
+    bed.sh(LARGE_TABLE);
+    let (root, (sender, calls)) = (bed.path(""), mpsc::channel());
+    let pause = limited(Duration::from_millis(10), move |call| {
+        sh(&root, "touch data/table");
+        sender.send(call).unwrap();
+        Ok(())
+    });
+    let is_stored = take(bed.volume(), pause).await.is_ok();
+    // A slow clone can overrun, but then the real pause has begun.
+    assert!(is_stored || calls.try_iter().count() > 4);
+}
+
 #[tokio::test]
 async fn cancellation_thaws_and_leaves_no_snapshot_or_lock() {
     let bed = Bed::new().await;

@@ -27,6 +27,8 @@ pub enum RepoErrorKind {
     Locked,
     /// The files could change before they were all read.
     PauseExpired,
+    /// The files need a longer pause than the allowed one. This is an estimate, and at least the limit.
+    PauseTooLong(Duration),
     /// The local disk has no room for the changes that were read in the pause.
     SpoolFull,
     /// A file or a stream on this machine failed.
