@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use skep_backup::{Pause, RepoError, RepoErrorKind};
 use skep_engine::container::{ContainerDetails, Containers, MountPoint};
+use skep_proto::pb;
 use skep_runtime::lifecycle::Hold;
 
 use super::{RepoResult, blocking, local};
@@ -19,13 +20,22 @@ pub(super) struct WriterPause {
     containers: Containers,
     directories: Vec<PathBuf>,
     limit: Duration,
+    last_fitting: Duration,
     held: Mutex<Option<(Hold, Starts, Instant)>>,
     longest: Mutex<Duration>,
 }
 
 impl WriterPause {
     pub(super) fn new(containers: Containers, directories: Vec<PathBuf>, limit: Duration) -> Self {
-        Self { containers, directories, limit, held: Mutex::default(), longest: Mutex::default() }
+        let last_fitting = Duration::ZERO;
+        Self { containers, directories, limit, last_fitting, held: Mutex::default(), longest: Mutex::default() }
+    }
+
+    /// Adds what the leader knows about the earlier pauses of the volumes of a job.
+    pub(super) fn with_history(self, job: &pb::BackupJob) -> Self {
+        let statuses = job.volumes.iter().flat_map(|it| &it.repositories).filter_map(|it| it.status.as_ref());
+        let lengths = statuses.map(|it| if it.failures == 0 { it.pause_ms } else { it.fitting_pause_ms });
+        Self { last_fitting: Duration::from_millis(lengths.max().unwrap_or(0)), ..self }
     }
 
     /// Returns the length of the longest pause so far.
@@ -50,6 +60,10 @@ impl Pause for WriterPause {
         let hold = self.containers.hold(&ids, self.limit).await.map_err(local)?;
         *self.held.lock() = Some((hold, writers, since));
         Ok(self.limit)
+    }
+
+    fn last_fitting(&self) -> Duration {
+        self.last_fitting
     }
 
     async fn thaw(&self) -> RepoResult<()> {

@@ -86,7 +86,7 @@ async fn copied_file(file: PathBuf, folder: PathBuf, pause: &WriterPause) -> Rep
 
 fn with_remedy(error: RepoError) -> RepoError {
     let remedy = match error.kind() {
-        RepoErrorKind::PauseExpired => "raise max_pause",
+        RepoErrorKind::PauseExpired | RepoErrorKind::PauseTooLong(_) => "raise max_pause",
         RepoErrorKind::SpoolFull => "free some space",
         RepoErrorKind::Damaged => {
             return refused(format!("{error}; `skep volume snapshot rm` removes damaged snapshots"));
@@ -234,10 +234,14 @@ impl BackupWorker {
         if request.volumes.is_empty() {
             return Ok(());
         }
-        let pause = (!paused.is_empty()).then(|| Arc::new(WriterPause::new(self.containers.clone(), paused, limit)));
+        let pause = (!paused.is_empty()).then(|| WriterPause::new(self.containers.clone(), paused, limit));
+        let pause = pause.map(|pause| Arc::new(pause.with_history(job)));
         request.pause = pause.clone().map(|pause| -> Arc<dyn Pause> { pause });
         let report = capture(request, meter).await;
         job.pause_ms = pause.map_or(0, |pause| millis(pause.longest()));
+        if let Err(RepoErrorKind::PauseTooLong(needed)) = report.as_ref().map_err(RepoError::kind) {
+            job.needed_pause_ms = millis(needed).max(1);
+        }
         let report = report.map_err(with_remedy)?;
         job.pause_ms = millis(report.pause);
         record(job, report, &repositories, keep).await;

@@ -65,17 +65,23 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
         let problem = |kind: &str, tone: Tone, title: String| {
             Finding::new(format!("{kind}/{}/{target}", volume.name), tone, title, page.clone())
         };
+        let is_lasting = status.failures >= 2 || status.needed_pause_ms > 0;
         let (tone, title) = match status {
             _ if targets.iter().any(|it| it.name == *target && !it.is_active()) => continue,
             _ if is_overdue(status, now) => (Tone::Bad, format!("The snapshot of {subject} to {target} is overdue")),
-            _ if status.error.is_empty() || (target == NODES && status.failures < 2) => continue,
+            _ if status.error.is_empty() => continue,
+            _ if volume.saved_at().is_none() => {
+                (Tone::Bad, format!("There is no copy of {subject}: its snapshot to {target} failed"))
+            }
+            _ if target == NODES && !is_lasting => continue,
             _ => (Tone::Warning, format!("The snapshot of {subject} to {target} failed")),
         };
         let cause = if status.error.is_empty() { "two scheduled runs have not finished" } else { &status.error };
         let reason = format!("{cause}; {}", newest("snapshot", status.saved_at, now));
         // The first retry follows within seconds, and mends an interruption by a restart.
-        let may_pass = tone == Tone::Warning && status.failures < 2;
-        found.push(problem("snapshot", tone, title).because(&reason, &command("create")).passing(may_pass));
+        let may_pass = !is_lasting && !is_overdue(status, now);
+        let advice = if status.advice.is_empty() { command("create") } else { status.advice.clone() };
+        found.push(problem("snapshot", tone, title).because(&reason, &advice).passing(may_pass));
     }
     found.extend(long_pause(volume, &subject, &page));
     found
@@ -83,8 +89,7 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
 
 /// Returns whether a problem is a failure of the automatic target that an absent node explains.
 pub(super) fn follows_from_outage(problem: &Finding) -> bool {
-    let is_snapshot = problem.id.starts_with("snapshot/") && problem.id.ends_with(&format!("/{NODES}"));
-    (is_snapshot && problem.tone == Tone::Warning) || problem.id == format!("target/{NODES}/state")
+    problem.id == format!("target/{NODES}/state")
 }
 
 fn held_targets(volume: &pb::VolumeBackup) -> Vec<Finding> {
@@ -147,6 +152,32 @@ mod tests {
     use super::*;
 
     #[test]
+    fn first_failure_on_other_nodes_is_a_problem_without_a_copy_or_with_a_lasting_cause() {
+        for (saved_at, saved_elsewhere_at, needed_pause_ms, expected) in [
+            (0, 0, 0, Some((Tone::Bad, true))),
+            (0, 0, 13_000, Some((Tone::Bad, false))),
+            (1, 0, 13_000, Some((Tone::Warning, false))),
+            (1, 0, 0, None),
+            (0, 1, 0, None),
+        ] {
+            let failed = pb::RepositoryStatus {
+                target: NODES.into(),
+                wanted_since: 1,
+                failures: 1,
+                error: "failed".into(),
+                saved_at,
+                needed_pause_ms,
+                ..Default::default()
+            };
+            let other = pb::RepositoryStatus { saved_at: saved_elsewhere_at, ..Default::default() };
+            let volume =
+                pb::VolumeBackup { name: "db".into(), repositories: vec![failed, other], ..Default::default() };
+            let found = of_volume(&volume, &[], 2).pop().filter(|it| !follows_from_outage(it));
+            assert_eq!(found.map(|it| (it.tone, it.may_pass)), expected, "{saved_at} {needed_pause_ms}");
+        }
+    }
+
+    #[test]
     fn each_failure_of_a_wanted_backup_is_one_problem() {
         type Edit = fn(&mut pb::RepositoryStatus, &mut pb::BackupTarget);
         let cases: [(Edit, &str); 10] = [
@@ -168,6 +199,7 @@ mod tests {
             let mut status = pb::RepositoryStatus {
                 target: "s3".into(),
                 wanted_since: 1,
+                saved_at: 1,
                 overdue_at: now + 1,
                 ..Default::default()
             };

@@ -197,6 +197,11 @@ impl<'a> CoveredCopy<'a> {
         state.nodes_with_data(&self.claim).first().copied().or_else(emptied).filter(|_| !state.is_given_up(&self.claim))
     }
 
+    /// Returns the node that has the data, or else the last one that had it.
+    pub(super) fn last_node(&self, state: &State) -> NodeId {
+        self.node(state).unwrap_or(self.claim.node)
+    }
+
     /// Returns whether the node of the claim has the same volume, but without its files.
     pub(super) fn is_emptied(&self, state: &State) -> bool {
         let emptied = DataMark { content: DataContent::Empty, ..self.claim.mark };
@@ -211,7 +216,7 @@ impl<'a> CoveredCopy<'a> {
         if stored.is_none() {
             record.name = repository_name(state, &record.volume, self.id);
         }
-        let node = self.node(state).unwrap_or(self.claim.node);
+        let node = self.last_node(state);
         let mut wanted: BTreeSet<&String> = self.policy.targets.iter().collect();
         let targets = state.backup_targets().filter(|it| !it.is_copy_of_nodes());
         wanted.extend(targets.map(|it| &it.name).filter(|name| self.policy.uses(name)));

@@ -149,11 +149,24 @@ pub(super) fn after_handover(state: &State, node: NodeId, path: &str) -> Option<
     (record != *stored).then(|| Change::put_backup(Record::Volume(record)))
 }
 
-/// Shows a repository as failing while its holder is down, because no snapshot can be restored then.
-pub(super) fn show_outage(state: &State, status: &mut pb::RepositoryStatus) {
+/// Shows a repository as failing while its holder is down, because no snapshot can be restored then. So is one whose
+/// first snapshot waits for a node that is down.
+pub(super) fn show_outage(state: &State, data_node: NodeId, status: &mut pb::RepositoryStatus) {
+    if !status.error.is_empty() || !state.backup_target(&status.target).is_some_and(pb::BackupTarget::is_nodes) {
+        return;
+    }
+    let is_down = |node: &Node| node.status.state == NodeState::Down;
     let holder = NodeId::from_bytes(&status.holder).ok().and_then(|id| state.node(id));
-    if let Some(holder) = holder.filter(|it| it.status.state == NodeState::Down && status.error.is_empty()) {
+    if let Some(holder) = holder.filter(|it| is_down(it)) {
         status.error = format!("node {}, which keeps the snapshots, is down", holder.description.hostname);
+        status.failures = 1;
+    } else if status.saved_at == 0
+        && choose(state, data_node, &status.holder, 0).is_err()
+        && let Some(absent) = state.nodes().find(|it| it.id != data_node && is_down(it))
+    {
+        let name = &absent.description.hostname;
+        status.error = format!("no other node can keep a copy while node {name} is down");
+        status.advice = format!("start node {name}, or add a node; the snapshot then follows by itself");
         status.failures = 1;
     }
 }

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use skep_proto::model::backup_policy::split_command;
 use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
-use skep_proto::model::{Moment, NodeId, NodeState, Seed};
+use skep_proto::model::{FeatureLevel, Moment, NodeId, NodeState, Seed};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
 
-use super::rebind;
+use super::{rebind, retry};
+use crate::feature;
 use crate::requests::Handover;
 use crate::store::{Change, State};
 
@@ -142,8 +143,10 @@ pub(super) fn ended(state: &State, mut job: pb::BackupJob, now: Moment) -> Vec<C
             let writer = state.backup_target(&status.target).map_or("", |it| it.writer.as_str());
             let is_same = |it: &pb::BackupTarget| it.name == status.target && it.writer == writer;
             let result = volume.repositories.iter().find(|it| it.target.as_ref().is_some_and(is_same));
-            if let Some(result) = result {
-                update_status(status, &job, result, now);
+            let Some(result) = result else { continue };
+            let has_failed = job.kind() == Kind::Snapshot && !(job.error.is_empty() && result.error.is_empty());
+            if !(has_failed && retry::has_met_outage(state, &job, result)) {
+                update_status(status, &job, result, state.feature_level(), now);
             }
         }
         if record != *stored {
@@ -155,13 +158,21 @@ pub(super) fn ended(state: &State, mut job: pb::BackupJob, now: Moment) -> Vec<C
         job.error = short(&errors.join("; "));
     }
     job.ended_at = now.0;
+    job.done_bytes = 0;
+    job.needed_pause_ms = 0;
     job.set_phase(if job.error.is_empty() { Phase::Done } else { Phase::Failed });
     let change = if job.is_scheduled { Change::remove_backup } else { Change::put_backup };
     changes.push(change(Record::Job(job)));
     changes
 }
 
-fn update_status(status: &mut pb::RepositoryStatus, job: &pb::BackupJob, result: &pb::JobRepository, now: Moment) {
+fn update_status(
+    status: &mut pb::RepositoryStatus,
+    job: &pb::BackupJob,
+    result: &pb::JobRepository,
+    level: FeatureLevel,
+    now: Moment,
+) {
     let error = if result.error.is_empty() { job.error.clone() } else { result.error.clone() };
     match job.kind() {
         Kind::Snapshot if error.is_empty() => {
@@ -181,12 +192,23 @@ fn update_status(status: &mut pb::RepositoryStatus, job: &pb::BackupJob, result:
                 snapshot: result.snapshot.clone(),
                 size_bytes: result.size_bytes,
                 pause_ms: job.pause_ms,
+                needed_pause_ms: 0,
+                fitting_pause_ms: 0,
                 holder: result.holder.clone(),
                 former_holders: super::former_holders(&status.holder, &status.former_holders, &result.holder),
                 ..status.clone()
             };
         }
         Kind::Snapshot => {
+            if level >= feature::NEWEST {
+                let fitting = if status.failures == 0 { status.pause_ms } else { status.fitting_pause_ms };
+                let has_overrun = job.needed_pause_ms > 0 && job.pause_ms > fitting;
+                status.fitting_pause_ms = if has_overrun { 0 } else { fitting };
+                status.needed_pause_ms = job.needed_pause_ms;
+            }
+            // A job that has only waited for its target has cost nothing.
+            status.work_ms = if job.done_bytes > 0 { now.0.saturating_sub(job.started_at) } else { 0 };
+            status.added_bytes = 0;
             status.tried_at = now.0;
             status.failures = status.failures.saturating_add(1);
             status.error = error;
@@ -259,7 +281,10 @@ pub(super) fn after_report(state: &State, node: NodeId, report: &pb::BackupJobRe
     job.notices.extend(result.notices.iter().take(job.volumes.len()).map(|it| short(it)));
     match phase {
         Phase::Stopping | Phase::Binding => Vec::new(),
-        _ if job.kind() != Kind::Restore || !job.error.is_empty() => ended(state, job, now),
+        _ if job.kind() != Kind::Restore || !job.error.is_empty() => {
+            let needed_pause_ms = result.needed_pause_ms;
+            ended(state, pb::BackupJob { done_bytes: report.done_bytes, needed_pause_ms, ..job }, now)
+        }
         Phase::Running => put(rebind::stopping(state, &job)),
         _ => put(job.in_phase(Phase::Binding)),
     }

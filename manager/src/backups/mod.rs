@@ -13,6 +13,8 @@
 //! - **A lost node.** `recovery.rs` plans the restores of all its data. A copy that its services give up while
 //!   its node is down gets a record of its own, and a snapshot if the node returns (`lost_copies.rs`).
 //!   `unattended.rs` decides when the leader begins a recovery without a user.
+//! - **Failures.** `retry.rs` spaces the attempts by their cost. The outage of a node is stored as no failure. Replies
+//!   show it while it lasts, and the snapshot follows when the node returns.
 //! - **Undo.** A removal, a restore in place and an awaited job first get a snapshot (`safety.rs`). The record
 //!   stores the retention, so a lost label does not shorten it (`retention.rs`).
 //! - **Crash and leader change.** Each step follows from the stored state. A node continues its jobs
@@ -47,6 +49,7 @@ mod removal;
 mod restore;
 mod restored;
 mod retention;
+mod retry;
 mod run;
 mod safety;
 mod schedule;

@@ -242,6 +242,7 @@ fn records_after(state: &State, job: &pb::BackupJob, volume: &pb::BackupJobVolum
     for status in &mut own.repositories {
         status.tried_at = 0;
         status.failures = 0;
+        status.needed_pause_ms = 0;
         status.error.clear();
     }
     let ids: BTreeSet<&u64> = volume.replaced_ids.iter().chain([&volume.data_id]).collect();

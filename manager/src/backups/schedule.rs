@@ -10,21 +10,13 @@ use skep_proto::pb::{self, BackupJobKind};
 
 use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, update_records};
 use super::jobs::{ended, job_repository, new_job, put};
+use super::retry::{self, FAILURES_LASTING, OVERRUN_DELAY, is_due};
 use super::run::TRANSACTIONS_MAX;
 use super::{SnapshotError, automatic, holders, host_paths, lost_copies, retention, safety};
 use crate::store::{Change, State};
 
 /// A node gets no scheduled job while it has this many. The volume that has waited longest is next.
 const NODE_JOBS_MAX: usize = 2;
-
-/// Delay after the first failure. It grows fourfold, because each attempt may pause the application.
-const RETRY_DELAY: Duration = Duration::from_secs(15);
-
-/// After this many failures in a row, their cause is not a passing one.
-const FAILURES_LASTING: u32 = 3;
-
-/// Minimum time between two attempts, if they keep using up the longest allowed pause, or the room of a holder.
-const OVERRUN_DELAY: Duration = Duration::from_secs(24 * 3_600);
 
 /// The first snapshot waits this long for a starting task, which may still create its database.
 const START_TIME_MAX: Duration = Duration::from_secs(120);
@@ -131,6 +123,7 @@ fn due_job(
                 return Some(job);
             }
             let is_due = match target {
+                _ if retry::is_down(state, copy.last_node(state)) => false,
                 Some(target) if target.is_nodes() => is_due_on_nodes(state, group, copy, status, now),
                 _ => is_due(status, &copy.policy, now),
             };
@@ -152,6 +145,9 @@ fn is_due_on_nodes(
     now: Moment,
 ) -> bool {
     let node = copy.node(state);
+    if node.is_some_and(|it| holders::is_awaited(state, it, &status.holder, now)) {
+        return false;
+    }
     if status.failures > 0 {
         return !lacks_room(status, now) && is_due(status, &copy.policy, now);
     }
@@ -159,7 +155,7 @@ fn is_due_on_nodes(
     let fails = |(_, record): &Member<'_>| {
         record.status(&status.target).is_some_and(|it| it.failures > 0 && !lacks_room(it, now))
     };
-    if group.iter().any(fails) || node.is_some_and(|it| holders::is_awaited(state, it, &status.holder, now)) {
+    if group.iter().any(fails) {
         return false;
     }
     let is_frequent = copy.policy.schedule.is_none();
@@ -172,19 +168,6 @@ fn is_due_on_nodes(
 fn lacks_room(status: &pb::RepositoryStatus, now: Moment) -> bool {
     let is_too_large = status.saved_at == 0 && status.error.contains(HOLDER_FULL);
     is_too_large && status.failures > FAILURES_LASTING && now < Moment(status.tried_at) + OVERRUN_DELAY
-}
-
-fn is_due(status: &pb::RepositoryStatus, policy: &BackupPolicy, now: Moment) -> bool {
-    let tried_at = Moment(status.tried_at);
-    let is_overrun = status.failures > 0
-        && policy.mode == CaptureMode::Pause
-        && Duration::from_millis(status.pause_ms) >= policy.max_pause * 9 / 10;
-    let rests = is_overrun && status.failures >= FAILURES_LASTING && now < tried_at + OVERRUN_DELAY;
-    let retry = status.failures.checked_sub(1).map(|count| RETRY_DELAY * 4_u32.pow(count.min(4)));
-    status.tried_at == 0
-        || tried_at > now + RETRY_DELAY
-        || (!rests && policy.next_after(tried_at) <= now)
-        || retry.is_some_and(|delay| !is_overrun && tried_at + delay <= now)
 }
 
 /// Returns the time at which a repository has missed two runs.
@@ -205,7 +188,7 @@ fn snapshot_job(
     now: Moment,
     seed: &mut Seed,
 ) -> pb::BackupJob {
-    let node = group[0].0.node(state).unwrap_or(group[0].0.claim.node);
+    let node = group[0].0.last_node(state);
     let mut job = new_job(state, BackupJobKind::Snapshot, node, now, seed);
     for (copy, record) in group {
         if state.node(node).is_none_or(|node| node.status.state == NodeState::Down) {
@@ -255,7 +238,7 @@ pub(super) fn destination(
         Some(it) if it.is_dormant() => Err("it rests while the swarm has one node, or a read-only target".to_owned()),
         Some(it) if !it.is_active() => Err(format!("it is read-only; see `skep backup-target resume {name}`")),
         Some(it) if it.is_nodes() => {
-            holders::choose(state, node, &status.holder, status.failures).map(NodeId::to_bytes)
+            holders::choose(state, node, &status.holder, retry::holder_failures(status)).map(NodeId::to_bytes)
         }
         Some(_) => Ok(Vec::new()),
     };

@@ -4,6 +4,7 @@ mod automatic;
 mod damage;
 mod handover;
 mod recovery;
+mod retry;
 mod unattended;
 mod undo;
 
@@ -214,17 +215,6 @@ fn volume_of_a_task_that_a_paused_update_has_not_replaced_gets_snapshots() {
     world.update(service, |spec| spec.task.container.mounts[0].source = "other".into());
     set_update_state(&mut world, service, UpdateState::Paused);
     assert_eq!(coverage::covered(&world.state).len(), NAMES.len());
-}
-
-#[test]
-fn failed_snapshot_is_repeated_ever_more_rarely() {
-    let mut world = database("schedule=@yearly");
-    let mut attempts = 0;
-    for _ in 0..240 {
-        attempts += work(&mut world, "full").len();
-        world.wait(Duration::from_secs(15));
-    }
-    assert_eq!(attempts, 5);
 }
 
 #[test]

@@ -33,7 +33,7 @@ const PERIODS: [(&str, u64); 6] = [
 ];
 
 /// A longer pause is refused.
-const PAUSE_MAX: Duration = Duration::from_secs(3_600);
+pub const PAUSE_MAX: Duration = Duration::from_secs(3_600);
 
 /// The way in which a snapshot gets its files.
 #[derive(Clone, Debug, PartialEq, Eq)]

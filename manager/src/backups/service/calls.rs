@@ -20,7 +20,7 @@ use crate::backups::coverage::{covered, is_left_over, uncovered_records, uncover
 use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
 use crate::backups::removal::{cancellation, removal_jobs};
 use crate::backups::restore::RestoreDraft;
-use crate::backups::{SnapshotError, automatic, holders, lost_copies, safety, schedule, sources, targets};
+use crate::backups::{SnapshotError, automatic, holders, lost_copies, retry, safety, schedule, sources, targets};
 use crate::guard::UserCall;
 use crate::requests::{FreeDisks, Handover, HandoverJudge};
 use crate::store::run::review::unreviewed;
@@ -269,7 +269,9 @@ impl Backups for BackupService {
                     status.wanted_since = 0;
                     continue;
                 }
-                holders::show_outage(&state, status);
+                status.advice = retry::pause_advice(copy, &record.volume, status).unwrap_or_default();
+                retry::show_outage(&state, copy, status, sys::now());
+                holders::show_outage(&state, copy.last_node(&state), status);
                 status.has_long_pause = copy.policy.is_long_pause(Duration::from_millis(status.pause_ms));
                 status.overdue_at = schedule::overdue_at(status, &copy.policy).0;
             }

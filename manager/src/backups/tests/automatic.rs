@@ -25,7 +25,7 @@ fn remove_target(world: &mut World, name: &str) {
 }
 
 /// Returns a database with only the automatic target.
-fn unattended(policy: &str) -> World {
+pub(super) fn unattended(policy: &str) -> World {
     let mut world = database(policy);
     remove_target(&mut world, "safe");
     attend(&mut world);
