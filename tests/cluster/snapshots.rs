@@ -236,11 +236,25 @@ fn volumes_of_a_task_show_one_moment() {
     let machine = single(&network);
     let script = "while :; do echo x >>/w/rows; echo x >>/d/rows; usleep 2000; done";
     deploy(&machine, script, "'data:/d', 'wal:/w'", "").ok();
-    wait_for_value("a snapshot of both", 2, || snapshot(&machine, "shop_wal").lines().count());
+    wait_for_value("the first rows", false, || read(&machine, "shop_data", "rows").is_empty());
+    assert_eq!(snapshot(&machine, "shop_wal").lines().count(), 2);
     skep(&machine, "stack rm --volumes shop").ok();
     skep(&machine, "volume snapshot restore shop_data").ok();
     let [wal, data] = ["shop_wal", "shop_data"].map(|volume| read(&machine, volume, "rows").lines().count());
     assert!(data > 0 && (data..=data + 1).contains(&wal), "{wal} and {data}");
+}
+
+#[test]
+fn snapshot_includes_a_volume_that_has_just_got_its_first_file() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    deploy(&machine, DATABASE, "'data:/d', 'wal:/w'", "").ok();
+    save_good_rows(&machine, &machine);
+    fs::write(file(&machine, "shop_wal", "rows"), "first").unwrap();
+    assert_has(&skep(&machine, "volume snapshot create shop_data").ok(), "shop_wal: snapshot");
 }
 
 #[test]

@@ -143,6 +143,10 @@ impl NodeAgent for NodeService {
         done(restored.map_err(Status::failed_precondition))
     }
 
+    async fn report_data(&self, _: Request<pb::Empty>) -> Reply<pb::FilledSources> {
+        Ok(Response::new(self.executor.report_data().await))
+    }
+
     async fn serve_repository(&self, request: Request<pb::HolderOrder>) -> Reply<pb::Empty> {
         self.holder.take(request.into_inner());
         Ok(Response::new(pb::Empty {}))

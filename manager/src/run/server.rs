@@ -96,7 +96,7 @@ impl ManagerServer {
         let history = HistoryService::new(store.clone(), links.clone(), stop.clone());
         let guard = Guard::new(store.clone(), *node);
         let routes = crate::routes::RouteService::new(store.clone());
-        let backups = crate::backups::BackupService::new(store.clone(), stop.clone());
+        let backups = crate::backups::BackupService::new(store.clone(), stop.clone()).with_links(links.clone());
         let ca = CaService::new(store.clone());
         let access = AccessService::new(store.clone(), links.clone(), *node, stop.clone());
         let volumes = crate::volumes::VolumeService::new(store.clone(), links.clone());

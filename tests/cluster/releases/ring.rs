@@ -11,7 +11,7 @@ use super::losses::{PRINT_IDS, task_of};
 use super::{Site, images, serve_api};
 use crate::disasters::skep;
 use crate::support::swarm::Swarm;
-use crate::support::{CommandResult, Machine, SOON, can_run, wait_for};
+use crate::support::{Machine, SOON, can_run, wait_for};
 
 const UPLOADS: &str = "x-skep: {recover_after: 30s}
 services:
@@ -50,10 +50,9 @@ fn outage(site: &mut Site, round: usize) {
     in_database(&site.swarm, &format!("touch /uploads/{round}"));
     let (lost, _) = task_of(&site.swarm, "notes_db");
     let other = (lost + 1) % 3;
-    // The node reports the first write of a volume a little later.
-    let has_both = |it: &CommandResult| it.code == 0 && it.out.contains("notes_uploads: snapshot");
-    let snapshot = || skep(&site.swarm.machines[other], "volume snapshot create notes_db-data");
-    println!("{}", wait_for("a snapshot", SOON * 2, || Some(snapshot()).filter(has_both)).out);
+    let taken = skep(&site.swarm.machines[other], "volume snapshot create notes_db-data").ok();
+    assert!(taken.contains("notes_uploads: snapshot"), "{taken}");
+    println!("{taken}");
     let all = wait_for("later notes", SOON, || Some(clients.acknowledged()).filter(|it| it.len() > saved.len() + 20));
     drop(clients);
 

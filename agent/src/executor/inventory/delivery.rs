@@ -90,6 +90,13 @@ impl Inventory {
             }
         }
     }
+
+    /// Returns the sources that have files in the last report.
+    pub(in crate::executor) fn filled_sources(&self) -> Vec<String> {
+        let reported = self.0.reported.lock();
+        let filled = reported.marks.sources.iter().filter(|(_, mark)| mark.content != DataContent::Empty);
+        filled.map(|(source, _)| source.clone()).collect()
+    }
 }
 
 #[cfg(test)]

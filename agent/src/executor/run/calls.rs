@@ -15,6 +15,12 @@ impl RuntimeExecutor {
         self.supervisor.manager.note_file_changes(notice);
     }
 
+    /// Answers `ReportData`.
+    pub async fn report_data(&self) -> pb::FilledSources {
+        self.inventory.until_reported().await;
+        pb::FilledSources { sources: self.inventory.filled_sources() }
+    }
+
     /// Answers `SendImage`.
     pub async fn send_image(&self, inbound: Streaming<pb::TunnelPart>) -> Result<TunnelParts, Status> {
         image_copy::send(self.runtime.images().clone(), inbound).await

@@ -158,6 +158,21 @@ impl BackupService {
         Ok(all)
     }
 
+    /// Plans the jobs of a request, once its volumes have their records.
+    async fn awaited_snapshot_jobs(
+        &self,
+        call: &UserCall,
+        selector: &pb::SnapshotSelector,
+    ) -> Result<Vec<pb::BackupJob>, SnapshotError> {
+        let deadline = Instant::now() + RECORD_TIME_MAX;
+        loop {
+            match self.snapshot_jobs(call, selector) {
+                Err(SnapshotError::Missing(_)) if Instant::now() < deadline => sleep(POLL_EVERY).await,
+                jobs => return jobs,
+            }
+        }
+    }
+
     fn snapshot_jobs(
         &self,
         call: &UserCall,
@@ -297,13 +312,10 @@ impl Backups for BackupService {
 
     async fn create_snapshots(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<pb::BackupJobs> {
         let (call, selector) = self.admit(request)?;
-        let deadline = Instant::now() + RECORD_TIME_MAX;
-        loop {
-            match self.snapshot_jobs(&call, &selector) {
-                Err(SnapshotError::Missing(_)) if Instant::now() < deadline => sleep(POLL_EVERY).await,
-                jobs => return self.start(jobs?).await,
-            }
-        }
+        // The first plan waits for the records that name the nodes, and the second one has their newest volumes.
+        self.awaited_snapshot_jobs(&call, &selector).await?;
+        self.until_reported(&selector, call.stacks()).await;
+        self.start(self.awaited_snapshot_jobs(&call, &selector).await?).await
     }
 
     async fn check_snapshots(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<pb::BackupJobs> {

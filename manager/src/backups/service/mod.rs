@@ -6,6 +6,7 @@ mod nodes;
 mod reads;
 mod recovery;
 mod removal;
+mod reports;
 
 use std::sync::Arc;
 
@@ -15,6 +16,7 @@ use tonic::{Response, Status};
 pub(crate) use self::holders::HolderService;
 pub(crate) use self::removal::snapshot_before_removal;
 use super::SnapshotError;
+use crate::net::NodeLinks;
 use crate::store::run::TargetAccess;
 use crate::store::{Change, State, Store};
 
@@ -25,6 +27,8 @@ type RpcResult<T> = Result<Response<T>, Status>;
 pub(crate) struct BackupService {
     store: Store,
     stop: CancellationToken,
+    /// Only the instance that answers users calls nodes.
+    links: Option<NodeLinks>,
     /// Held from the check of a change of targets to its proposal, so that two requests cannot both pass.
     claiming: Arc<tokio::sync::Mutex<()>>,
 }
@@ -32,7 +36,12 @@ pub(crate) struct BackupService {
 impl BackupService {
     /// Creates the services. Their streams end when `stop` is cancelled.
     pub(crate) fn new(store: Store, stop: CancellationToken) -> Self {
-        Self { store, stop, claiming: Arc::default() }
+        Self { store, stop, links: None, claiming: Arc::default() }
+    }
+
+    /// Lets the services call nodes.
+    pub(crate) fn with_links(self, links: NodeLinks) -> Self {
+        Self { links: Some(links), ..self }
     }
 
     fn access(&self) -> Result<Arc<dyn TargetAccess>, Status> {
