@@ -1,5 +1,6 @@
 //! Tests snapshots of volumes and their restores with real daemons, and with folders as targets.
 
+mod defaults;
 mod handover;
 mod undo;
 
