@@ -26,6 +26,7 @@ pub mod task;
 pub mod terminal;
 pub mod text;
 pub mod tls;
+pub mod variable_mask;
 pub mod web;
 
 pub use container_id::ContainerId;

@@ -78,7 +78,7 @@ impl SecretValues {
     }
 }
 
-fn is_secret_name(name: &str) -> bool {
+pub(crate) fn is_secret_name(name: &str) -> bool {
     let name = name.to_ascii_uppercase();
     NAME_ENDS.iter().any(|end| name.ends_with(end))
 }
@@ -164,7 +164,7 @@ impl SecretMask {
 }
 
 /// Masks a stream that arrives in chunks. It holds an unfinished line back.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct MaskedStream {
     mask: SecretMask,
     held: Vec<u8>,

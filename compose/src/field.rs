@@ -34,6 +34,8 @@ pub(crate) fn is_foreign_extension(key: &str) -> bool {
 
 impl<'a> Fields<'a> {
     pub(crate) fn get(&self, key: &'static str) -> Field<'a> {
+        #[cfg(test)]
+        crate::tests::secrets::note_key(self.map, key);
         self.known.borrow_mut().push(key);
         let missing = Field { key, place: self.own.place, value: &Value::Null };
         self.map.and_then(|map| map.get(key)).map_or(missing, |node| Field::new(key, node))

@@ -4,6 +4,7 @@ pub(crate) mod git;
 mod notes;
 mod ordinary;
 mod protection;
+mod secrets;
 mod steering;
 
 use std::fs;

@@ -75,6 +75,11 @@ impl Webhook {
         write!(stream.get_mut(), "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: 0\r\n\r\n").ok()
     }
 
+    /// Returns all accepted events as JSON.
+    pub(crate) fn text(&self) -> String {
+        self.events.lock().unwrap().iter().map(ToString::to_string).collect()
+    }
+
     /// Returns the changes of the problems whose ids begin with `prefix`.
     pub(crate) fn changes(&self, prefix: &str) -> Vec<Value> {
         let events = self.events.lock().unwrap();

@@ -8,6 +8,7 @@ mod loading;
 mod paths;
 mod refusals;
 mod routes;
+pub(crate) mod secrets;
 
 use std::io;
 

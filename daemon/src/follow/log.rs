@@ -1,9 +1,12 @@
 //! Collects the output of a follower's command, for the leader and for a file.
+//!
+//! Viewers and chats get this output, so each line loses the values of the stored variables when it enters.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use parking_lot::Mutex;
+use skep_common::variable_mask::VariableMask;
 use skep_manager::sys;
 use skep_proto::model::follow::follow_command;
 use skep_proto::pb;
@@ -17,6 +20,7 @@ const STORED_BYTES_MAX: usize = 4 << 10;
 /// The output of one command.
 pub(super) struct StepLog {
     command: String,
+    mask: VariableMask,
     log: Mutex<pb::FollowerLog>,
 }
 
@@ -26,21 +30,25 @@ pub(super) fn log_file(folder: &Path, stack: &str) -> PathBuf {
 }
 
 /// Returns the log in a file, whose first line is the commit. It is empty for another commit.
-pub(super) fn saved(file: &Path, stack: &str, commit: &str) -> pb::FollowerLog {
+pub(super) fn saved(follower: &pb::Follower, file: &Path, stack: &str, commit: &str) -> pb::FollowerLog {
     let bytes = fs::read(file).unwrap_or_default();
-    let text = bytes.strip_prefix(format!("{commit}\n").as_bytes()).unwrap_or_default().to_vec();
+    let text = bytes.strip_prefix(format!("{commit}\n").as_bytes()).unwrap_or_default();
+    // An earlier version has written the file with the values.
+    let mask = follower.variable_mask();
+    let text = String::from_iter(String::from_utf8_lossy(text).lines().map(|line| mask.hide(line) + "\n")).into_bytes();
     pb::FollowerLog { stack: stack.to_owned(), commit: commit.to_owned(), text, ..Default::default() }
 }
 
 impl StepLog {
-    pub(super) fn new(follower: &str, stack: &str, commit: &str) -> Self {
+    pub(super) fn new(follower: &pb::Follower, stack: &str, commit: &str) -> Self {
         let (stack, commit) = (stack.to_owned(), commit.to_owned());
         let log = pb::FollowerLog { stack, commit, run: sys::now().0, ..Default::default() };
-        Self { command: follow_command(follower), log: Mutex::new(log) }
+        Self { command: follow_command(&follower.name), mask: follower.variable_mask(), log: Mutex::new(log) }
     }
 
     /// Adds a line. Its advice for a token becomes that for the follower, whose user has no token.
     pub(super) fn add(&self, line: &str) {
+        let line = self.mask.hide(line);
         let line = match line.split_once("a token with --allow ") {
             Some((start, needed)) => format!("{start}`{} --allow {needed}`", self.command),
             None => line.replace("a token with `--allow", &format!("`{} --allow", self.command)),
@@ -82,7 +90,9 @@ mod tests {
     use super::*;
 
     fn stored(lines: &[&str]) -> String {
-        let log = StepLog::new("shop-*", "shop-x", "a");
+        let secrets = pb::FollowerSecrets { env_files: vec!["TOKEN=Zq81LmWx40".into()], ..Default::default() };
+        let follower = pb::Follower { name: "shop-*".to_owned(), secrets: Some(secrets), ..Default::default() };
+        let log = StepLog::new(&follower, "shop-x", "a");
         lines.iter().for_each(|line| log.add(line));
         log.last_lines()
     }
@@ -91,6 +101,12 @@ mod tests {
     fn stored_log_has_the_last_whole_lines() {
         let long = "x".repeat(STORED_BYTES_MAX - 1);
         assert_eq!([stored(&["a", "b"]), stored(&[&long, "b"]), stored(&[&format!("a{long}")])], ["a\nb", "b", &long]);
+    }
+
+    #[test]
+    fn value_is_hidden_before_the_log_is_cut() {
+        let end = " ".repeat(STORED_BYTES_MAX - 9) + ".";
+        assert_eq!(stored(&[&format!("Zq81LmWx40{end}")]), format!("{{TOKEN}}{end}"));
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //!   each path and variable that a Compose file names, so it sees only the commit and its env files.
 //! - **Invariant.** The container has no credential. Git runs outside of it ([`repository`]), and its [`socket`] adds the
 //!   API token and the logins for registries to each call.
+//! - **Invariant.** All output of the command passes the [`log`], which hides the values of the stored variables.
 //! - **Crash.** The next daemon removes the container and the files, and its first look continues the deploy.
 //!   The fetched commits and the last [`log`] of each stack stay.
 //! - **New settings** are tried before the leader stores them ([`update`]).

@@ -154,7 +154,8 @@ impl FollowerWork {
         }
         let is_idle = |entry: &&pb::FollowedStack| !self.by_branch.contains_key(&entry.branch);
         for entry in round.follower.stacks.iter().filter(is_idle).filter(|it| missing_logs.contains(&it.stack)) {
-            round.report(Step::Printed(saved(&round.log_file(&entry.stack), &entry.stack, &entry.commit))).await?;
+            let log = saved(&round.follower, &round.log_file(&entry.stack), &entry.stack, &entry.commit);
+            round.report(Step::Printed(log)).await?;
         }
         Ok(pause)
     }

@@ -155,7 +155,7 @@ impl FollowerRound {
             return Ok(());
         }
         let arguments = workspace.prepare_deploy(&self.follower, &order, &head.commit);
-        let log = Arc::new(StepLog::new(&self.follower.name, &order.stack, &head.commit));
+        let log = Arc::new(StepLog::new(&self.follower, &order.stack, &head.commit));
         let exit_code = tokio::select! {
             code = workspace.run(self.socket(&order, &log).await?, arguments) => code,
             never = self.report_output(&log) => match never {},
@@ -193,7 +193,7 @@ impl FollowerRound {
         });
         let pins = pins.await.unwrap_or_default();
         let arguments = ["stack", "rm", "--volumes", "--timeout=5m", order.stack.as_str()].map(str::to_owned);
-        let log = Arc::new(StepLog::new(&self.follower.name, &order.stack, ""));
+        let log = Arc::new(StepLog::new(&self.follower, &order.stack, ""));
         let exit_code = Workspace::new(&self.router).run(self.socket(order, &log).await?, arguments.to_vec()).await;
         if exit_code == 0 {
             _ = std::fs::remove_file(self.log_file(&order.stack));
@@ -232,6 +232,6 @@ impl FollowerRound {
             _ if status.code() == Code::DeadlineExceeded => Exit::TimedOut,
             _ => return Err(status),
         };
-        Ok(CommandEnd { exit_code: exit.into(), log: status.message().to_owned() })
+        Ok(CommandEnd { exit_code: exit.into(), log: self.follower.variable_mask().hide(status.message()) })
     }
 }

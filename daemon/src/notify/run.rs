@@ -10,7 +10,8 @@ use skep_dashboard::{UNDELIVERED_ID, find_problems};
 use skep_manager::api::service::post_message;
 use skep_manager::api::webhook::Webhook;
 use skep_manager::guard::hide_values;
-use skep_manager::store::{Change, Store, Transaction};
+use skep_manager::history::problem_entry;
+use skep_manager::store::{Change, StackMasks, Store, Transaction};
 use skep_manager::{Manager, sys};
 use skep_proto::pb::{NotifyState, ProblemSeverity, SwarmProblem};
 use skep_proto::sys::essential;
@@ -134,7 +135,15 @@ pub(crate) async fn examine(router: &Router, store: &Store) -> Vec<SwarmProblem>
         [vec![unknown], store.read().notify().open.clone()].concat()
     });
     found.retain(|problem| problem.id != UNDELIVERED_ID);
-    found.iter_mut().for_each(|problem| hide_values(&mut problem.reason));
+    let state = store.read();
+    let mut masks = StackMasks::new(&state);
+    for problem in &mut found {
+        hide_values(&mut problem.reason);
+        let stack = problem_entry(&state, problem).stack;
+        for text in [&mut problem.title, &mut problem.reason, &mut problem.advice] {
+            *text = masks.hide(&stack, text);
+        }
+    }
     found
 }
 

@@ -27,7 +27,7 @@ use super::networks::SentNetworks;
 use super::node_monitor::SessionEnd;
 use super::paths::SentPaths;
 use super::settings::SessionSettings;
-use crate::store::{ChangedTasks, NodeCredentials, ObservedStatus, State, UsageRound};
+use crate::store::{ChangedTasks, NodeCredentials, ObservedStatus, StackMasks, State, UsageRound};
 
 /// The state and the message queue of one node's session.
 #[derive(Debug)]
@@ -354,9 +354,9 @@ impl SessionQueue {
     /// item. Also, even a correct agent can send an invalid item. For example, after a restore from
     /// a backup, the reported task may belong to another node.
     fn sort_report(&mut self, reports: Vec<pb::TaskReport>, state: &State) -> SortedReport {
-        let mut sorted = SortedReport::default();
+        let (mut sorted, mut masks) = (SortedReport::default(), StackMasks::new(state));
         for report in reports {
-            let (id, status) = match intake::read_report(report) {
+            let (id, mut status) = match intake::read_report(report) {
                 Ok(read) => read,
                 Err(error) => {
                     sorted.refused.note(error);
@@ -367,6 +367,10 @@ impl SessionQueue {
                 self.sent.task_ended(id);
             }
             let Some(task) = state.task(id) else { continue };
+            // The verdicts of updates, jobs and deploys repeat this text.
+            if !status.error.is_empty() && status.state > task.status.state {
+                status.error = masks.hide_for_task(task, &status.error).into();
+            }
             let is_first_use = status.state == TaskState::Starting && state.has_choice_of_data(task);
             match (task.node == Some(self.node), status.state > task.status.state) {
                 (false, _) => sorted.refused.note(DispatchError::ForeignTask { task: id, node: self.node }),

@@ -155,10 +155,16 @@ fn shown_entry(state: &State, follower: &pb::Follower, entry: &FollowedStack, no
 /// Returns a follower as users see it.
 pub(super) fn shown(state: &State, follower: &pb::Follower, now: Moment) -> pb::Follower {
     let node = follower.node.parse().ok().and_then(|id| state.node(id)).filter(|_| !state.is_vacant(follower));
+    // An earlier version has stored its logs with the values.
+    let mask = follower.variable_mask();
+    let masked = |entry: &FollowedStack| FollowedStack {
+        log: mask.hide(&entry.log),
+        ..shown_entry(state, follower, entry, now)
+    };
     pb::Follower {
         name: follower.name.clone(),
         spec: follower.spec.clone(),
-        stacks: follower.stacks.iter().map(|entry| shown_entry(state, follower, entry, now)).collect(),
+        stacks: follower.stacks.iter().map(masked).collect(),
         manager: node.map(|node| node.description.hostname.clone()).unwrap_or_default(),
         looked_at: follower.looked_at,
         error: follower.error.clone(),

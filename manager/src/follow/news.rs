@@ -33,11 +33,11 @@ fn without_room(follower: &pb::Follower, entry: &FollowedStack) -> pb::SwarmProb
     }
 }
 
-fn undone(entry: &FollowedStack, changes: &[String]) -> pb::SwarmProblem {
+fn undone(entry: &FollowedStack, changes: &str) -> pb::SwarmProblem {
     pb::SwarmProblem {
         id: format!("undone/{}", entry.stack),
         title: format!("Commit {} of {} has undone changes by hand", entry.short_commit(), entry.stack),
-        reason: changes.join("; "),
+        reason: changes.to_owned(),
         advice: "to keep such a change, write it into the Compose file or into a variable".to_owned(),
         ..Default::default()
     }
@@ -59,7 +59,7 @@ pub(super) fn announce(
             }
             FollowState::Deployed if !entry.undone.is_empty() => {
                 let changes = std::mem::take(&mut entry.undone);
-                news.push(undone(entry, &changes));
+                news.push(undone(entry, &stored.variable_mask().hide(&changes.join("; "))));
             }
             // The rollback has restored them.
             FollowState::RolledBack | FollowState::Replaced => entry.undone.clear(),

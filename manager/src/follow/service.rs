@@ -18,7 +18,7 @@ use super::{FollowError, login, news, pause, release, settings, steps, variables
 use crate::caller::ForwardedBy;
 use crate::requests::confine::stack_mark;
 use crate::store::run::review::author;
-use crate::store::{Change, State, Store};
+use crate::store::{Change, StackMasks, State, Store};
 use crate::sys;
 
 /// A look without news is stored after this time. Until then, only the leader knows of it.
@@ -191,7 +191,8 @@ impl Followers for FollowService {
         let mut entries = state.followers().flat_map(|follower| follower.live_stacks());
         let entry = entries.find(|entry| entry.stack == request.stack);
         let entry = entry.ok_or_else(|| FollowError::Missing(request.stack.clone()))?;
-        Ok(Response::new(self.logs.lock().read(entry, &request)))
+        let entry = pb::FollowedStack { log: StackMasks::new(&state).hide(&entry.stack, &entry.log), ..entry.clone() };
+        Ok(Response::new(self.logs.lock().read(&entry, &request)))
     }
 
     async fn unfollow_stack(&self, request: Request<pb::FollowerRef>) -> RpcResult<pb::Follower> {

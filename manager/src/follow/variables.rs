@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use skep_common::text::decode;
 use skep_proto::model::Moment;
 use skep_proto::model::follow::quoted_name;
+use skep_proto::model::stored_variables::statements;
 use skep_proto::pb;
 
 use super::FollowError;
@@ -19,44 +20,6 @@ const DEFAULT_FILE: &str = ".env";
 
 /// Beyond this number of recorded changes, those of dropped variables are forgotten.
 const CHANGES_MAX: usize = 1_000;
-
-/// A part of an env file: one variable, a comment or an empty line.
-struct EnvStatement<'a> {
-    text: &'a str,
-    /// It is empty if the text has no variable.
-    name: &'a str,
-    value: &'a str,
-}
-
-/// Returns the first statement of a text. It ends with its line, or with its closing quote.
-fn first_statement(text: &str) -> EnvStatement<'_> {
-    let is_blank = |letter: char| letter.is_whitespace() && letter != '\n';
-    let start = text.trim_start_matches(is_blank);
-    let start = start.strip_prefix("export").filter(|rest| rest.starts_with(is_blank)).unwrap_or(start);
-    let name_len = if start.starts_with('#') { 0 } else { start.find(['=', ':', '\n']).unwrap_or(start.len()) };
-    let (name, rest) = start.split_at(name_len);
-    let value = rest.strip_prefix(['=', ':']).unwrap_or(rest).trim_start_matches(is_blank);
-    let quoted_len = value.chars().next().filter(|first| matches!(first, '"' | '\'')).and_then(|quote| {
-        let mut is_escaped = true;
-        let closes = |letter: char| {
-            let closes = letter == quote && !is_escaped;
-            is_escaped = letter == '\\' && !is_escaped;
-            closes
-        };
-        Some(value.find(closes)? + 1)
-    });
-    let (value, rest) = value.split_at(quoted_len.or_else(|| value.find('\n')).unwrap_or(value.len()));
-    let rest = rest.strip_prefix('\n').unwrap_or(rest);
-    EnvStatement { text: &text[..text.len() - rest.len()], name: name.trim(), value: value.trim_end() }
-}
-
-fn statements(mut text: &str) -> impl Iterator<Item = EnvStatement<'_>> {
-    std::iter::from_fn(move || {
-        let first = (!text.is_empty()).then(|| first_statement(text))?;
-        text = &text[first.text.len()..];
-        Some(first)
-    })
-}
 
 /// Returns the line that gives a variable exactly this value.
 fn line(name: &str, value: &str) -> String {

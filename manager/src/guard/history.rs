@@ -3,6 +3,7 @@
 use skep_proto::pb;
 
 use super::scope::{Decision, Passage, Scope};
+use crate::store::StackMasks;
 
 /// Refuses the stack of others. Their other names are merely not found.
 pub(super) fn history_query(scope: &Scope<'_>, query: &mut pb::HistoryQuery) -> Decision {
@@ -13,6 +14,10 @@ pub(super) fn history_query(scope: &Scope<'_>, query: &mut pb::HistoryQuery) -> 
 }
 
 pub(super) fn timeline(scope: &Scope<'_>, page: &mut pb::HistoryPage) -> Decision {
+    let mut masks = StackMasks::new(scope.state);
+    for event in &mut page.events {
+        event.text = masks.hide(&event.stack, &event.text);
+    }
     scope.censor(page.events.iter_mut().map(|event| &mut event.text));
     Ok(Passage::Edited)
 }

@@ -94,6 +94,7 @@ mod restored;
 mod retired;
 mod rule;
 pub mod run;
+mod stack_masks;
 pub mod state;
 mod task_counts;
 mod task_name;
@@ -136,6 +137,7 @@ pub use run::{
     ChangedTasks, EpochClaim, OutdatedRoot, Proposal, SnapshotReader, SnapshotReplaced, Store, Subscription,
     TransactionResult, Watch,
 };
+pub use stack_masks::StackMasks;
 pub use state::State;
 pub use usage::{UsageAnswers, UsageRound};
 pub use volume_users::VolumeUser;

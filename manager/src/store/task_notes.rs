@@ -65,7 +65,8 @@ impl TaskNotes {
         if task.node != Some(node) || task.status.state >= TaskState::Running {
             return None;
         }
-        let check_failure = shorten(&report.check_failure, REASON_BYTES_MAX).into_owned();
+        let check_failure = shorten(&report.check_failure, REASON_BYTES_MAX);
+        let check_failure = super::StackMasks::new(state).hide_for_task(task, &check_failure);
         let report = pb::SlowStart { task: Vec::new(), check_failure, ..*report };
         (self.slow_starts.insert(task.id, report.clone()) != Some(report)).then_some(task.service)
     }

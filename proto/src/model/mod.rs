@@ -74,6 +74,7 @@ pub mod service;
 pub mod spec;
 pub mod stack;
 pub mod stop;
+pub mod stored_variables;
 pub mod subnet;
 pub mod task;
 pub mod template;
