@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use crate::network::NodeNetworks;
 use parking_lot::Mutex;
-use skep_common::mask::SecretMask;
 use skep_engine::container::{ContainerConfig, ContainerState, Containers, HealthState, HealthStatus};
 use skep_proto::chain::chain;
 use skep_proto::model::redact::without_secrets;
@@ -406,10 +405,10 @@ fn find_source(containers: &Containers, source: &str, may_create: bool) -> Resul
 const SLOW_START: &str = "if the program needs longer to start, raise start_period (--health-start-period); if the check \
                           does not fit it, write `healthcheck: {disable: true}` (--no-healthcheck)";
 
-/// Appends the last line of a command's output to `text`, without the secrets and variables of its container.
+/// Appends the last line of a command's output to `text`, without the variables of its container. The
+/// engine or the log has already hidden the secrets.
 pub(super) fn with_output(text: String, output: &str, container: &skep_runtime::ContainerSpec) -> String {
-    let mask = SecretMask::new(&container.secret_values().unwrap_or_default());
-    match mask.hide(&without_secrets(output, &container.env)).lines().map(str::trim).rfind(|line| !line.is_empty()) {
+    match without_secrets(output, &container.env).lines().map(str::trim).rfind(|line| !line.is_empty()) {
         Some(line) => format!("{text}: {}", line.chars().take(OUTPUT_SHOWN).collect::<String>()),
         None => text,
     }

@@ -10,7 +10,7 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skep_backup::CaptureSource;
-use skep_engine::container::{ContainerDetails, ContainerState, Containers, VolumeMount};
+use skep_engine::container::{ContainerDetails, ContainerState, Containers, OutputFilter, VolumeMount};
 use skep_proto::model::one_off;
 use skep_proto::model::redact::without_secrets;
 use skep_proto::pb;
@@ -67,14 +67,17 @@ pub(super) async fn start(
     let below = root_of_archive(containers, &task, &mount, text);
     let spec = ExecSpec { command: ["/bin/sh", "-c", text].map(str::to_owned).into(), ..ExecSpec::default() };
     let id = ContainerId::new(task.id.clone()).map_err(refused)?;
+    let filter = containers.output_filter(&task.id).await.map_err(local)?;
     let running =
         containers.runtime().exec(&id, spec, StreamSelection { stdin: false, stdout: true, stderr: true }).await;
     let RunningExec { pid, streams, exit, .. } = running.map_err(local)?;
     let command = TarCommand { pid, exit: exit.clone() };
     let errors = blocking_file(streams.stderr)?;
     let variables = task.config.spec.env.clone();
-    let messages =
-        thread::Builder::new().name("tar-command".to_owned()).spawn(move || last_words(errors, &variables)).ok();
+    let messages = thread::Builder::new()
+        .name("tar-command".to_owned())
+        .spawn(move || last_words(errors, filter, &variables))
+        .ok();
     let stream =
         Box::new(TarOutput { output: blocking_file(streams.stdout)?, messages, exit, runtime: Handle::current() });
     Ok(Some((CaptureSource::Tar { stream, volume: volume.path.clone(), below }, command)))
@@ -97,13 +100,14 @@ fn blocking_file(stream: Option<OwnedFd>) -> RepoResult<File> {
     stream.map(File::from).ok_or_else(|| refused("the output of tar_command cannot be read"))
 }
 
-fn last_words(mut stream: impl Read, variables: &[String]) -> String {
+fn last_words(mut stream: impl Read, mut filter: OutputFilter, variables: &[String]) -> String {
     let mut text = Vec::new();
     let mut buffer = [0; 8 << 10];
     while let Ok(count @ 1..) = stream.read(&mut buffer) {
-        text.extend_from_slice(&buffer[..count]);
+        text.extend(filter.pass(&buffer[..count]));
         text.drain(..text.len().saturating_sub(KEPT_BYTES_MAX));
     }
+    text.extend(filter.pass(&[]));
     let shown = without_secrets(&String::from_utf8_lossy(&text), variables);
     String::from_utf8_lossy(&shown.as_bytes()[shown.len().saturating_sub(MESSAGE_BYTES_MAX)..])
         .trim()
@@ -145,6 +149,9 @@ mod tests {
     fn error_has_no_part_of_a_value_that_is_longer_than_the_error() {
         let value = "secret".repeat(MESSAGE_BYTES_MAX);
         let output = format!("cannot connect\nto {value}\n");
-        assert_eq!(last_words(output.as_bytes(), &[format!("URL={value}")]), "cannot connect to <hidden>");
+        assert_eq!(
+            last_words(output.as_bytes(), OutputFilter::Open, &[format!("URL={value}")]),
+            "cannot connect to <hidden>"
+        );
     }
 }

@@ -15,6 +15,7 @@ use super::early_checks::{self, is_setting_up};
 use super::engine::Engine;
 use super::exec_programs::KILLED;
 use super::instance::{Container, RunStage};
+use super::output_filter::OutputFilter;
 use crate::container::health::{NO_EXIT_CODE, OUTPUT_BYTES_MAX};
 use crate::container::{ContainerState, HealthCheck, HealthResult, HealthStatus};
 use crate::random::random_id;
@@ -136,9 +137,10 @@ impl Engine {
         publish(&exec_action("exec_start", command), &[]);
         let spec = ExecSpec { command: command.to_vec(), ..ExecSpec::default() };
         let streams = StreamSelection { stdin: false, stdout: true, stderr: true };
+        let filter = OutputFilter::of(container, &[]).await;
         let (exit_code, output) = match self.machine.exec(&container.id, spec, streams).await {
             Ok(running) => {
-                let (exit_code, output) = finish(running, limit).await;
+                let (exit_code, output) = finish(running, limit, filter).await;
                 publish("exec_die", &[("exitCode", exit_code.unwrap_or(KILLED).to_string())]);
                 let late = format!("Health check exceeded timeout ({} s)", limit.as_secs_f64());
                 exit_code.map_or((NO_EXIT_CODE, late), |code| (code, output))
@@ -158,11 +160,12 @@ pub(super) fn exec_action(action: &str, command: &[String]) -> String {
 
 /// Waits for a health check to finish. Returns its exit code and the start of its output. On
 /// timeout, kills the check and returns `None` as the exit code.
-pub(super) async fn finish(running: RunningExec, limit: Duration) -> (Option<i32>, String) {
+pub(super) async fn finish(running: RunningExec, limit: Duration, filter: OutputFilter) -> (Option<i32>, String) {
     let RunningExec { pid, streams, mut exit, .. } = running;
     let pidfd = pidfd(pid);
-    let output = Mutex::new(Vec::new());
-    let reading = async { tokio::join!(read_output(streams.stdout, &output), read_output(streams.stderr, &output)) };
+    let output = Mutex::new(CommandOutput { filters: [filter.clone(), filter], shown: Vec::new() });
+    let reading =
+        async { tokio::join!(read_output(streams.stdout, 0, &output), read_output(streams.stderr, 1, &output)) };
     let exited = async { exit.wait_for(Option::is_some).await.map_or(KILLED, |code| code.unwrap_or(KILLED)) };
     let exited = tokio::time::timeout(limit, exited);
     tokio::pin!(reading, exited);
@@ -179,7 +182,7 @@ pub(super) async fn finish(running: RunningExec, limit: Duration) -> (Option<i32
     if !has_all_output {
         let _ = tokio::time::timeout(LAST_OUTPUT, reading).await;
     }
-    let text = String::from_utf8_lossy(&output.lock()).into_owned();
+    let text = output.lock().end();
     (code, text)
 }
 
@@ -189,14 +192,35 @@ fn pidfd(pid: u32) -> Option<OwnedFd> {
     pidfd_open(Pid::from_raw(i32::try_from(pid).ok()?)?, PidfdFlags::empty()).ok()
 }
 
-/// Reads a stream until EOF, so that the program never blocks on a full pipe. Stores only the first
-/// [`OUTPUT_BYTES_MAX`] bytes in `output`.
-async fn read_output(stream: Option<OwnedFd>, output: &Mutex<Vec<u8>>) {
+/// The start of the output of a command.
+struct CommandOutput {
+    /// The filters of the standard output and the standard error.
+    filters: [OutputFilter; 2],
+    shown: Vec<u8>,
+}
+
+impl CommandOutput {
+    /// Adds a chunk of one stream. Only the first [`OUTPUT_BYTES_MAX`] bytes after the filters stay.
+    fn add(&mut self, stream: usize, chunk: &[u8]) {
+        if self.shown.len() < OUTPUT_BYTES_MAX {
+            self.shown.extend(self.filters[stream].pass(chunk));
+            self.shown.truncate(OUTPUT_BYTES_MAX);
+        }
+    }
+
+    /// Returns the text, with the unfinished lines that the filters hold.
+    fn end(&mut self) -> String {
+        self.add(0, &[]);
+        self.add(1, &[]);
+        String::from_utf8_lossy(&self.shown).into_owned()
+    }
+}
+
+/// Reads a stream until EOF, so that the program never blocks on a full pipe.
+async fn read_output(stream: Option<OwnedFd>, number: usize, output: &Mutex<CommandOutput>) {
     let Some(mut pipe) = stream.and_then(|stream| pipe::Receiver::from_owned_fd(stream).ok()) else { return };
     let mut buffer = [0; OUTPUT_BYTES_MAX];
     while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
-        let mut output = output.lock();
-        let room = OUTPUT_BYTES_MAX - output.len();
-        output.extend_from_slice(&buffer[..length.min(room)]);
+        output.lock().add(number, &buffer[..length]);
     }
 }

@@ -7,6 +7,7 @@ use skep_runtime::container::{ExecSpec, StreamSelection};
 
 use super::checks::finish;
 use super::containers::Containers;
+use super::output_filter::OutputFilter;
 use crate::container::{ContainerError, HealthState, HealthStatus};
 
 impl Containers {
@@ -44,8 +45,8 @@ impl Containers {
     }
 
     /// Runs a command in a container and waits for its end. Returns the exit code and the beginning
-    /// of the output. If the command takes longer than `limit`, it is killed, and the exit code is
-    /// `None`.
+    /// of the output, without the secrets of a task. If the command takes longer than `limit`, it is
+    /// killed, and the exit code is `None`.
     ///
     /// # Errors
     /// If the container is not running, or if the command cannot be executed.
@@ -57,6 +58,7 @@ impl Containers {
     ) -> Result<(Option<i32>, String), ContainerError> {
         let container = self.engine.find(reference)?;
         let streams = StreamSelection { stdin: false, stdout: true, stderr: true };
-        Ok(finish(self.engine.machine.exec(&container.id, spec, streams).await?, limit).await)
+        let filter = OutputFilter::of(&container, &spec.env).await;
+        Ok(finish(self.engine.machine.exec(&container.id, spec, streams).await?, limit, filter).await)
     }
 }

@@ -31,7 +31,7 @@
 //! visits directory trees, and [`file`] reads single files through their descriptors. [`tree`] and
 //! [`tar_writer`] write archives, [`extract`] unpacks them, and [`upper`] reads the writable layer.
 //! [`copy`] copies directories, [`move_content`] moves their content, and [`size`] measures them.
-//! [`transfer`] copies a tree through a stream.
+//! [`transfer`] copies a tree through a stream. [`secrets`] reads the mounted secrets.
 
 mod attributes;
 mod compare;
@@ -45,6 +45,7 @@ mod model;
 pub(crate) mod move_content;
 mod operations;
 pub(crate) mod resolve;
+mod secrets;
 pub(crate) mod size;
 pub(crate) mod tar_writer;
 pub(crate) mod transfer;

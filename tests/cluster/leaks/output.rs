@@ -50,6 +50,42 @@ fn logs_of_tasks_and_builds_hide_their_secrets() {
 }
 
 #[test]
+fn log_checks_and_hooks_of_a_task_on_a_worker_hide_its_secrets() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(1, 1);
+    swarm.machines.iter().for_each(|machine| machine.import_busybox("box"));
+    let manager = &swarm.machines[0];
+    manager.skep_with(&["secret", "create", "key", "-"], b"from-the-secret\n").ok();
+    let print = "cat /run/secrets/key";
+    // The engine keeps 4096 bytes, so its cut falls into the secret.
+    let late = format!("busybox yes | busybox head -c 4086; {print}; false");
+    let check = |test: &str| format!("healthcheck: {{test: '{test}', interval: 100ms, retries: 1}}");
+    let hook = |key: &str| format!("{key}: [{{command: [sh, -c, '{print}; false']}}]");
+    let services = [
+        ("check", check(&format!("{print} >&2; false"))),
+        ("cut", check(&late)),
+        ("after", hook("post_start")),
+        ("before", hook("pre_start")),
+    ];
+    let common = format!(
+        "image: box, secrets: [key], command: [sh, -c, '{print}; exec sleep 1d'], stop_grace_period: 10ms, \
+         deploy: {{placement: {{constraints: [node.role==worker]}}, restart_policy: {{condition: none}}}}"
+    );
+    let lines = String::from_iter(services.iter().map(|(name, keys)| format!("  {name}: {{{common}, {keys}}}\n")));
+    stack(manager, "deploy -d", &format!("secrets: {{key: {{external: true}}}}\nservices:\n{lines}")).ok();
+    for (name, _) in services {
+        let errors =
+            || manager.column(&["service", "ps", "--no-trunc", &format!("shop_{name}")], "{{.Error}}").concat();
+        let error = wait_for("the error", SOON, || Some(errors()).filter(|error| error.contains(": ")));
+        assert!(error.contains("<hidden>") && !error.contains("from-"), "{name}: {error}");
+    }
+    assert_hidden(&skep(manager, "service logs shop_check").ok());
+    assert_hidden(&skep(manager, "problems").out);
+}
+
+#[test]
 fn env_and_secret_files_travel_only_if_they_are_named() {
     if !can_run() {
         return;
