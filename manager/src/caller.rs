@@ -60,8 +60,15 @@ pub(crate) struct ApiUser {
 }
 
 /// The stacks to which the guard limits a call. Empty: the caller has all stacks.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct CallerStacks(pub(crate) Vec<String>);
+
+impl CallerStacks {
+    /// Returns whether the caller has a stack. `None` stands for everything outside of stacks.
+    pub(crate) fn cover(&self, stack: Option<&str>) -> bool {
+        self.0.is_empty() || stack.is_some_and(|stack| self.0.iter().any(|own| own.eq_ignore_ascii_case(stack)))
+    }
+}
 
 /// Returns whether a call has only the rights of a token or of a task.
 pub(crate) fn has_limited_rights(headers: &HeaderMap) -> bool {

@@ -175,6 +175,8 @@ impl From<GuardError> for Status {
             GuardError::Shape(_) | GuardError::UnknownToken | GuardError::Expired(_) | GuardError::LoginExpired(_) => {
                 Code::Unauthenticated
             }
+            GuardError::NotFound { answer, .. } => return ApiError::Lookup(answer.clone()).into(),
+            GuardError::ForeignTask(_) => Code::NotFound,
             GuardError::Malformed => Code::InvalidArgument,
             GuardError::TooLarge(_) | GuardError::Streams(_) => Code::ResourceExhausted,
             _ => Code::PermissionDenied,

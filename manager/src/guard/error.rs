@@ -1,9 +1,10 @@
 //! The reasons why the guard refuses a call.
 
 use skep_proto::model::api_token::BearerTokenError;
-use skep_proto::model::{Allowance, ApiRole};
+use skep_proto::model::{Allowance, ApiRole, TaskId};
 
 use crate::limits::TOKEN_STREAMS_MAX;
+use crate::requests::lookup::LookupError;
 
 /// A refusal. Each text names the missing right.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,6 +30,12 @@ pub(crate) enum GuardError {
     #[error("use {object}: the token is limited to the stack {own}; this needs a token {}",
         stack.as_ref().map_or("without `--stack`".to_owned(), |stack| format!("with `--stack {stack}`")))]
     Stack { object: String, stack: Option<String>, own: String },
+    /// The answer is the same whether the object is missing or belongs to another stack.
+    #[error("{answer}")]
+    NotFound { answer: LookupError, is_foreign: bool },
+    /// The words are those for a missing task.
+    #[error("find task \"{0}\": there is no such task")]
+    ForeignTask(TaskId),
     #[error("find the stack: the request names none; the token is limited to the stack {0}")]
     UnnamedStack(String),
     #[error("use {object}: it is outside of the token's stacks; this needs a token with `--allow {needed}`")]

@@ -18,6 +18,7 @@
 //! no changes.
 //!
 //! `identity` finds the caller, and `login` has the rules of OpenID Connect.
+//! `names` looks up what a viewer or an operator names, within its stacks.
 //! `needs` lists what a spec uses outside of its stack, and `neighbors`
 //! what it would take from other stacks. `hide` removes confidential values from specs, and `reports`
 //! from messages. `describe` writes the record of a transaction. `service` connects them.
@@ -32,6 +33,7 @@ mod history;
 mod identity;
 mod images;
 mod login;
+mod names;
 mod needs;
 mod neighbors;
 mod reports;

@@ -1,6 +1,7 @@
 //! Limits requests and replies to the stacks and the values that a caller may see.
 //!
-//! A list leaves out the objects of other stacks. A call that names such an object is refused.
+//! A list leaves out the objects of other stacks. A call that names such an object is refused, unless `names`
+//! has already answered that there is none.
 
 use std::fmt::Display;
 
@@ -98,10 +99,20 @@ impl Scope<'_> {
         self.require_stack(stack, kind.word(), &spec.name)
     }
 
+    /// Returns whether the lists of the caller have an object.
+    pub(super) fn sees_object(&self, spec: &ObjectSpec) -> bool {
+        let is_ingress = spec.content.network().is_some_and(|network| network.is_ingress);
+        let exception = Allowance::Object(spec.content.kind(), spec.name.to_ascii_lowercase());
+        is_ingress || self.require_object(spec).is_ok() || self.rights.allows(&exception)
+    }
+
     /// Checks the caller's rights for a task that it enters. The caller gains all that the task has.
     fn require_task(&self, id: &[u8]) -> Decision {
         let task = TaskId::from_bytes(id).ok().and_then(|id| self.state.task(id));
         if let Some((task, service)) = task.and_then(|task| Some((task, self.state.service(task.service)?))) {
+            if self.finds_only_its_own() && !self.owns_service(&service.spec) {
+                return Err(GuardError::ForeignTask(task.id));
+            }
             let spec = service.revision_of(task).map_or(&service.spec.task, |revision| &revision.task);
             return self.require_entry(&service.spec, spec);
         }

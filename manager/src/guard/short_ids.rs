@@ -52,15 +52,20 @@ fn complete<'w, I: Iterator<Item = u128>>(
     Passage::Edited
 }
 
+/// Returns whether a word is the name of a service that the caller can find.
+fn is_service(scope: &Scope<'_>, word: &str) -> bool {
+    scope.state.service_by_name(word).is_some_and(|it| !scope.finds_only_its_own() || scope.owns_service(&it.spec))
+}
+
 fn services<'w>(scope: &Scope<'_>, words: impl IntoIterator<Item = &'w mut String>) -> Decision {
     let visible = || scope.state.services().filter(|it| !it.removing && scope.owns_service(&it.spec));
-    Ok(complete(words, |word| scope.state.service_by_name(word).is_some(), || visible().map(|it| it.id.bits())))
+    Ok(complete(words, |word| is_service(scope, word), || visible().map(|it| it.id.bits())))
 }
 
 fn tasks<'w>(scope: &Scope<'_>, words: impl IntoIterator<Item = &'w mut String>) -> Decision {
     let visible = || scope.state.services().filter(|it| scope.owns_service(&it.spec));
     let ids = || visible().flat_map(|it| scope.state.tasks_of(it.id)).map(|task| task.id.bits());
-    Ok(complete(words, |word| scope.state.service_by_name(word).is_some(), ids))
+    Ok(complete(words, |word| is_service(scope, word), ids))
 }
 
 fn nodes<'w>(scope: &Scope<'_>, words: impl IntoIterator<Item = &'w mut String>) -> Decision {
@@ -71,5 +76,11 @@ fn nodes<'w>(scope: &Scope<'_>, words: impl IntoIterator<Item = &'w mut String>)
 fn object(scope: &Scope<'_>, request: &mut pb::ObjectRequest) -> Decision {
     let Ok(kind) = object_kind(request.kind) else { return Ok(Passage::Unchanged) };
     let ids = || scope.state.objects(kind).filter(|it| scope.require_object(&it.spec).is_ok()).map(|it| it.id.bits());
-    Ok(complete([&mut request.r#ref], |word| scope.state.object_by_name(kind, word).is_some(), ids))
+    let is_name = |word: &str| {
+        scope
+            .state
+            .object_by_name(kind, word)
+            .is_some_and(|it| !scope.finds_only_its_own() || scope.sees_object(&it.spec))
+    };
+    Ok(complete([&mut request.r#ref], is_name, ids))
 }

@@ -6,9 +6,10 @@ use std::ops::Range;
 use skep_proto::model::history::{CONTEXT_MAX, DAY_MS, MINUTE_MS, TAIL_MAX};
 use skep_proto::model::id::{ID_PREFIX_MIN, ID_TEXT_LEN};
 use skep_proto::model::route::plain_host;
-use skep_proto::model::{Moment, NodeId, ObjectKind};
+use skep_proto::model::{Moment, NodeId, ObjectKind, Service, Task};
 use skep_proto::pb::{self, HistorySelector, HistoryTopic};
 
+use crate::caller::CallerStacks;
 use crate::requests::lookup::{self, LookupError};
 use crate::store::State;
 
@@ -82,7 +83,13 @@ fn check(query: &pb::HistoryQuery, topic: HistoryTopic) -> Result<(), HistoryErr
 }
 
 /// Returns the meanings of a word, and whether the swarm has one of them now.
-fn meanings(state: &State, word: &str, stack: &str, topic: HistoryTopic) -> (Vec<HistorySelector>, bool) {
+fn meanings(
+    state: &State,
+    word: &str,
+    stack: &str,
+    topic: HistoryTopic,
+    stacks: &CallerStacks,
+) -> (Vec<HistorySelector>, bool) {
     let service =
         |name: &str| HistorySelector { stack: stack.to_owned(), service: name.to_owned(), ..Default::default() };
     let mut all = vec![service(word)];
@@ -90,13 +97,14 @@ fn meanings(state: &State, word: &str, stack: &str, topic: HistoryTopic) -> (Vec
     if !matches!(topic, HistoryTopic::Lines | HistoryTopic::Purge) && stack.is_empty() {
         all.push(HistorySelector { stack: word.to_owned(), ..Default::default() });
     }
-    let mut exists = all.iter().any(|selector| exists(state, selector));
+    let mut exists = all.iter().any(|selector| exists(state, selector, stacks));
     if topic == HistoryTopic::Requests {
         let (host, path) = word.split_at(word.find('/').unwrap_or(word.len()));
         let host = plain_host(host);
         let path = path.trim_end_matches('/').to_owned();
         // A node names the gaps only of services that a selector names.
-        for (owner, _) in state.routes().filter(|(_, route)| route.hosts().any(|own| own == host)) {
+        let routes = state.routes().filter(|(owner, _)| stacks.cover(stack_of(&owner.spec.labels)));
+        for (owner, _) in routes.filter(|(_, route)| route.hosts().any(|own| own == host)) {
             all.push(HistorySelector { host: host.clone(), path: path.clone(), ..service(owner.spec.name.as_str()) });
             exists = true;
         }
@@ -106,12 +114,14 @@ fn meanings(state: &State, word: &str, stack: &str, topic: HistoryTopic) -> (Vec
         return (all, exists);
     }
     // A purge takes only names, because a name of the past can be the beginning of an id.
-    if let Some(found) = lookup::service(state, word).ok().filter(|_| topic != HistoryTopic::Purge) {
+    let sees = |service: &Service| stacks.cover(stack_of(&service.spec.labels));
+    if let Some(found) = lookup::service_among(state, word, sees).ok().filter(|_| topic != HistoryTopic::Purge) {
         return (vec![service(found.spec.name.as_str())], true);
     }
     if topic == HistoryTopic::Lines {
         let task = |id: &str| HistorySelector { task_prefix: id.to_owned(), ..Default::default() };
-        let found = lookup::task(state, word).ok();
+        let sees_task = |task: &Task| state.service(task.service).map_or(stacks.cover(None), |it| sees(it));
+        let found = lookup::task_among(state, word, sees_task).ok();
         exists = found.is_some();
         match word.rsplit_once('.').map(|(name, end)| (name, end, end.parse())) {
             Some((name, _, Ok(slot @ 1..))) => all.push(HistorySelector { slot, ..service(name) }),
@@ -125,13 +135,13 @@ fn meanings(state: &State, word: &str, stack: &str, topic: HistoryTopic) -> (Vec
     (all, exists)
 }
 
-fn exists(state: &State, selector: &HistorySelector) -> bool {
+fn exists(state: &State, selector: &HistorySelector, stacks: &CallerStacks) -> bool {
     let HistorySelector { stack, service, .. } = selector;
     if service.is_empty() {
-        return state.object_by_name(ObjectKind::Stack, stack).is_some()
-            || state.services_of_stack(stack).next().is_some();
+        let has_services = state.services_of_stack(stack).next().is_some();
+        return stacks.cover(Some(stack)) && (has_services || state.object_by_name(ObjectKind::Stack, stack).is_some());
     }
-    let own = state.service_by_name(service).map(|it| stack_of(&it.spec.labels));
+    let own = state.service_by_name(service).map(|it| stack_of(&it.spec.labels)).filter(|own| stacks.cover(*own));
     own.is_some_and(|own| selector.has_service(own.unwrap_or_default(), service))
 }
 
@@ -152,23 +162,13 @@ impl HistoryPlan {
             refs.push(NamedRef { word: word.to_owned(), selectors: start..question.selectors.len(), is_known });
         };
         // The name of another stack gets the same answer as an unknown one.
-        let is_foreign = |word: &str| {
-            let task = lookup::task(state, word).ok().and_then(|task| state.service(task.service));
-            let service = lookup::service(state, word).ok().or(task.map(AsRef::as_ref));
-            let owner = service
-                .map(|it| stack_of(&it.spec.labels))
-                .or(state.services_of_stack(word).next().map(|_| Some(word)));
-            let is_own =
-                |owner: Option<&str>| stacks.iter().any(|own| owner.is_some_and(|it| own.eq_ignore_ascii_case(it)));
-            query.stack.is_empty() && !stacks.is_empty() && !is_own(Some(word)) && owner.is_some_and(|it| !is_own(it))
-        };
+        let visible = CallerStacks(stacks.to_vec());
         for word in &query.refs {
-            let (selectors, exists) = meanings(state, word, &query.stack, topic);
-            add(word, (selectors, exists && !is_foreign(word)));
+            add(word, meanings(state, word, &query.stack, topic, &visible));
         }
         if query.refs.is_empty() && !query.stack.is_empty() {
             let whole = HistorySelector { stack: query.stack.clone(), ..Default::default() };
-            add(&query.stack, (vec![whole.clone()], exists(state, &whole)));
+            add(&query.stack, (vec![whole.clone()], exists(state, &whole, &visible)));
         }
         let mut own = pb::HistoryQuery {
             stack: String::new(),

@@ -50,9 +50,18 @@ fn length_advice(kind: &str, word: &str) -> String {
 /// # Errors
 /// If no service matches, or if several match.
 pub fn service<'a>(state: &'a State, word: &str) -> Result<&'a Service, LookupError> {
-    let live = |service: &&Service| !service.removing;
+    service_among(state, word, |_| true)
+}
+
+/// Like [`service`], but as if only the services that meet a condition existed.
+pub(crate) fn service_among<'a>(
+    state: &'a State,
+    word: &str,
+    counts: impl Fn(&Service) -> bool,
+) -> Result<&'a Service, LookupError> {
+    let live = |service: &&Service| !service.removing && counts(service);
     let exact = word.parse::<ServiceId>().ok().and_then(|id| state.service(id)).map(AsRef::as_ref).filter(live);
-    if let Some(found) = exact.or_else(|| state.service_by_name(word).map(AsRef::as_ref)) {
+    if let Some(found) = exact.or_else(|| state.service_by_name(word).map(AsRef::as_ref).filter(|it| counts(it))) {
         return Ok(found);
     }
     let all = state.services().map(AsRef::as_ref).filter(live);
@@ -82,11 +91,21 @@ pub fn node<'a>(state: &'a State, word: &str) -> Result<&'a Node, LookupError> {
 /// # Errors
 /// If no object matches, or if several match.
 pub fn object<'a>(state: &'a State, kind: ObjectKind, word: &str) -> Result<&'a Object, LookupError> {
+    object_among(state, kind, word, |_| true)
+}
+
+/// Like [`object`], but as if only the objects that meet a condition existed.
+pub(crate) fn object_among<'a>(
+    state: &'a State,
+    kind: ObjectKind,
+    word: &str,
+    counts: impl Fn(&Object) -> bool,
+) -> Result<&'a Object, LookupError> {
     let exact = word.parse::<ObjectId>().ok().and_then(|id| state.object(kind, id));
-    if let Some(found) = exact.or_else(|| state.object_by_name(kind, word)) {
+    if let Some(found) = exact.into_iter().chain(state.object_by_name(kind, word)).find(|object| counts(object)) {
         return Ok(found);
     }
-    let all = state.objects(kind).map(|object| (object.id.bits(), &**object));
+    let all = state.objects(kind).filter(|object| counts(object)).map(|object| (object.id.bits(), &**object));
     only_match(kind.word(), word, with_id_prefix(state, kind.word(), word, all))
 }
 
@@ -105,10 +124,20 @@ pub(crate) fn api_token<'a>(state: &'a State, word: &str) -> Result<&'a ApiToken
 /// # Errors
 /// If no task matches, or if several match.
 pub fn task<'a>(state: &'a State, word: &str) -> Result<&'a Task, LookupError> {
-    if let Some(found) = state.task_by_name(word) {
+    task_among(state, word, |_| true)
+}
+
+/// Like [`task`], but as if only the tasks that meet a condition existed.
+pub(crate) fn task_among<'a>(
+    state: &'a State,
+    word: &str,
+    counts: impl Fn(&Task) -> bool,
+) -> Result<&'a Task, LookupError> {
+    if let Some(found) = state.task_by_name(word).filter(|task| counts(task)) {
         return Ok(found);
     }
-    only_match("task", word, with_id_prefix(state, "task", word, state.tasks().map(|task| (task.id.bits(), task))))
+    let all = state.tasks().filter(|task| counts(task)).map(|task| (task.id.bits(), task));
+    only_match("task", word, with_id_prefix(state, "task", word, all))
 }
 
 /// Returns the objects whose id has this prefix. The iterator must be sorted by id.

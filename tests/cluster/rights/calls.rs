@@ -9,8 +9,8 @@ use prost::Message;
 use skep_proto::pb;
 use tonic::{Code, Status};
 
-use super::User;
-use crate::support::{SOON, TestNetwork, can_run};
+use super::{User, root};
+use crate::support::{Machine, SOON, TestNetwork, can_run};
 
 /// The flags of a token, and the calls that it adds to those of the tokens above it.
 const CALLS: [(&str, &str); 5] = [
@@ -65,9 +65,9 @@ fn all_calls() -> Vec<String> {
     calls
 }
 
-/// Returns the code in the headers of the reply, and its bytes. Of a stream that may stay open,
+/// Returns the status of the reply, and its bytes. Of a stream that may stay open,
 /// only the first frame is read.
-fn call(user: &User<'_>, name: &str, message: &[u8]) -> (Code, Vec<u8>) {
+fn call(user: &User<'_>, name: &str, message: &[u8]) -> (Status, Vec<u8>) {
     let body = [&[0][..], &u32::try_from(message.len()).unwrap().to_be_bytes(), message].concat();
     let request = hyper::Request::post(format!("http://skep/skep.v1.{name}"))
         .header("content-type", "application/grpc")
@@ -78,13 +78,14 @@ fn call(user: &User<'_>, name: &str, message: &[u8]) -> (Code, Vec<u8>) {
             hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(socket)).await.unwrap();
         tokio::spawn(connection);
         let mut reply = sender.send_request(request.body(Full::new(Bytes::from(body))).unwrap()).await.unwrap();
-        let mut bytes = Vec::new();
+        let (mut status, mut bytes) = (Status::from_header_map(reply.headers()), Vec::new());
         while (bytes.is_empty() || !name.contains("Watch"))
             && let Some(Ok(frame)) = reply.frame().await
         {
+            status = status.or(frame.trailers_ref().and_then(Status::from_header_map));
             bytes.extend(frame.into_data().unwrap_or_default());
         }
-        (Status::from_header_map(reply.headers()).map_or(Code::Ok, |status| status.code()), bytes)
+        (status.unwrap_or_else(|| Status::ok("")), bytes)
     };
     let tokio = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     tokio.block_on(async { tokio::time::timeout(SOON, calling).await }).expect(name)
@@ -131,7 +132,7 @@ fn every_call_has_a_rule_for_every_role() {
             wrong.push(format!("{name} has no rule"));
         }
         // The message is invalid, so that an allowed call changes nothing.
-        let code = |user| call(user, &name, &[0xff]).0;
+        let code = |user| call(user, &name, &[0xff]).0.code();
         for (rank, user) in users.iter().enumerate() {
             let is_refused = matches!(code(user), Code::PermissionDenied | Code::Unauthenticated | Code::Unimplemented);
             if is_refused == lowest.is_some_and(|lowest| lowest <= rank) {
@@ -143,4 +144,58 @@ fn every_call_has_a_rule_for_every_role() {
         }
     }
     assert!(wrong.is_empty() && all_calls().len() > 80, "{wrong:#?}");
+}
+
+/// Deploys the stack `bank`, and returns the names and ids of its things, each with the like that does not exist.
+fn foreign_and_missing_words(machine: &Machine) -> Vec<[String; 2]> {
+    let file = "services:\n  api: {image: skep/hello, volumes: ['data:/data'], secrets: [key], configs: [file], \
+                x-skep: {http: {host: bank.test, port: 80, judge: false}}, deploy: {update_config: {monitor: 1ms}}}\n\
+                volumes: {data: }\nsecrets: {key: {content: a}}\nconfigs: {file: {content: a}}\n";
+    machine.skep_with(&["stack", "deploy", "-c", "-", "bank"], file.as_bytes()).ok();
+    let names = "bank bank_api bank_api.1 bank_data bank_key bank_file bank_default bank.test".split(' ');
+    let mut words = Vec::from_iter(names.map(|name| [name.to_owned(), name.replace("bank", "bonk")]));
+    let task = machine.column(&["service", "ps", "--no-trunc", "bank_api"], "{{.ID}}").remove(0);
+    let id_of = |object: &str| root(machine, &format!("{object} -f {{{{.ID}}}}")).trim().to_owned();
+    for id in [task, id_of("service inspect bank_api"), id_of("secret inspect bank_key")] {
+        let other = format!("{}{}{}", &id[..5], if &id[5..6] == "0" { "1" } else { "0" }, &id[6..]);
+        words.extend([[id[..8].to_owned(), other[..8].to_owned()], [id, other]]);
+    }
+    words
+}
+
+/// Returns requests for a call that have a word in their first field, or in their second one.
+fn requests_with(call: &str, word: &str) -> Vec<Vec<u8>> {
+    use pb::ObjectKind::{Config, Network, Secret, Stack, Unspecified};
+    let kinds: &[_] = if call.contains("Object") { &[Config, Network, Secret, Stack] } else { &[Unspecified] };
+    let second =
+        |kind: &pb::ObjectKind| pb::ObjectRequest { kind: (*kind).into(), r#ref: word.to_owned() }.encode_to_vec();
+    kinds.iter().map(second).chain([pb::RefRequest { r#ref: word.to_owned() }.encode_to_vec()]).collect()
+}
+
+#[test]
+fn operator_gets_one_answer_for_the_things_of_another_stack_and_for_missing_ones() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = network.machine();
+    machine.init();
+    let words = foreign_and_missing_words(&machine);
+    let user = User::new(&machine, "shop --role operator --stack shop --allow-exec");
+    // These calls wait for a change or for a volume, or they end the session.
+    let is_left_out = |name: &str| ["WatchObjects", "CreateSnapshots", "Rights/"].iter().any(|it| name.contains(it));
+    let is_allowed = |name: &str| [0, 1, 3].iter().any(|rank| is_listed(CALLS[*rank].1, name));
+    let (mut wrong, mut unfound) = (Vec::new(), 0);
+    for name in all_calls().into_iter().filter(|name| is_allowed(name) && !is_left_out(name)) {
+        for [foreign, missing] in &words {
+            for (first, second) in requests_with(&name, foreign).iter().zip(&requests_with(&name, missing)) {
+                let (first, second) = (call(&user, &name, first).0, call(&user, &name, second).0);
+                if first.code() != second.code() || first.message().replace(foreign, missing) != second.message() {
+                    wrong.push(format!("{name} with {foreign}: {} | {}", first.message(), second.message()));
+                }
+                unfound += usize::from(first.code() == Code::NotFound);
+            }
+        }
+    }
+    assert!(wrong.is_empty() && unfound > words.len(), "{wrong:#?}");
 }

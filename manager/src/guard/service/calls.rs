@@ -26,7 +26,7 @@ use crate::guard::identity::{ANONYMOUS, Actor};
 use crate::guard::rules::{self, Right};
 use crate::guard::scope::{Filter, Scope};
 use crate::guard::site_secrets;
-use crate::guard::{GuardError, changes, short_ids};
+use crate::guard::{GuardError, changes, names, short_ids};
 use crate::limits::TOKEN_STREAMS_MAX;
 use crate::store::run::review::{Reviewer, reviewed};
 use crate::store::{Change, ProposeError, State, Store, Transaction};
@@ -102,6 +102,11 @@ impl Guard {
         }
         if !is_limited {
             return Box::pin(reviewed(call, serve(request)));
+        }
+        if let Some(filter) = names::filter(request.uri().path())
+            && call.scope(&self.store.read()).finds_only_its_own()
+        {
+            request = request.map(|body| GuardedBody::wrap(body, BodySide::Request, &call, Some(filter)));
         }
         let (on_request, on_reply) = rule.filter(|_| !is_admin).map_or((None, None), |rule| (rule.request, rule.reply));
         let answer = serve(request.map(|body| GuardedBody::wrap(body, BodySide::Request, &call, on_request)));
@@ -215,6 +220,9 @@ impl UserCall {
     }
 
     fn refuse_for(&self, object: String, error: GuardError) -> Status {
+        if let GuardError::NotFound { is_foreign: false, .. } = error {
+            return error.into();
+        }
         let mut record = AuditRecord { object, detail: format!("failed to {error}"), ..Default::default() };
         if let GuardError::Stack { object, .. } | GuardError::Foreign { object, .. } = &error {
             record.object.clone_from(object);

@@ -14,6 +14,7 @@ use tonic::{Request, Response, Status};
 use super::RouteService;
 use super::logs::AccessLogReader;
 use super::settings::check_settings;
+use crate::caller::CallerStacks;
 use crate::requests::ApiError;
 use crate::routes::listing::RouteListing;
 use crate::routes::{pause, proxies};
@@ -103,7 +104,8 @@ impl Routes for RouteService {
 
     async fn route_logs(&self, request: Request<pb::RouteLogsRequest>) -> RpcResult<Self::RouteLogsStream> {
         self.store.require_manager(&request)?;
-        let reader = AccessLogReader::open(self.clone(), request.into_inner()).await?;
+        let stacks = request.extensions().get::<CallerStacks>().cloned().unwrap_or_default();
+        let reader = AccessLogReader::open(self.clone(), request.into_inner(), stacks).await?;
         let batches = stream::unfold(reader, |mut reader| async move { Some((reader.next().await?, reader)) });
         Ok(Response::new(batches.boxed()))
     }

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use skep_proto::model::NodeId;
 use skep_proto::model::route::wildcard_of;
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{NodeId, Service};
 use skep_proto::pb;
 use tonic::Status;
 
 use super::RouteService;
+use crate::caller::CallerStacks;
 use crate::requests::ApiError;
 use crate::routes::listing::{UnknownRoute, names_service, selected};
 use crate::store::ProposeError;
@@ -30,9 +32,14 @@ pub(super) struct AccessLogReader {
 }
 
 impl AccessLogReader {
-    /// Reads the records that exist now.
-    pub(super) async fn open(service: RouteService, request: pb::RouteLogsRequest) -> Result<Self, Status> {
-        if !request.refs.is_empty() && selected(&service.store.read(), &request.refs).is_empty() {
+    /// Reads the records that exist now. A route outside of the caller's `stacks` counts as missing.
+    pub(super) async fn open(
+        service: RouteService,
+        request: pb::RouteLogsRequest,
+        stacks: CallerStacks,
+    ) -> Result<Self, Status> {
+        let is_visible = |(owner, _): &(&Service, &pb::HttpRoute)| stacks.cover(stack_of(&owner.spec.labels));
+        if !request.refs.is_empty() && !selected(&service.store.read(), &request.refs).iter().any(is_visible) {
             return Err(UnknownRoute(request.refs.join(", ")).into());
         }
         let mut reader =
