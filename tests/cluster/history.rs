@@ -102,6 +102,40 @@ fn lost_node_is_named_and_costs_only_its_own_lines() {
     wait_for_parts(&swarm.machines[0], "timeline", &["node m2 is down; it has not ended"]);
 }
 
+/// Makes the stored lines of a service older. The time of a segment's file decides when it expires.
+fn age_lines(machine: &Machine, service: &str, days: u32) {
+    let (folder, pattern) = (machine.data_dir().join("history"), format!("*/{service}@/*"));
+    let mut find = Command::new("find");
+    find.arg(folder).args(["-type", "f", "-path", &pattern, "-print", "-exec", "touch", "-d"]);
+    let aged = CommandResult::of(find.args([&format!("{days} days ago"), "{}", "+"]).output().unwrap());
+    assert_ne!(aged.ok(), "");
+}
+
+#[test]
+fn worker_keeps_the_lines_of_removed_services_for_14_days() {
+    if !can_run() {
+        return;
+    }
+    let mut swarm = Swarm::new(1, 1);
+    swarm.machines.iter().for_each(|machine| machine.import_busybox("box"));
+    let [manager, worker] = &mut swarm.machines[..] else { unreachable!() };
+    let search = |name: &str| format!("service logs {name} --raw --since 20d");
+    for name in ["kept", "expired"] {
+        let flags = format!("--name {name} --mode replicated-job --constraint node.role==worker");
+        skep(manager, &format!("service create {flags} box echo line of {name}")).ok();
+        skep(manager, &format!("service rm {name}")).ok();
+        wait_for_parts(manager, &search(name), &[&format!("line of {name}")]);
+    }
+    wait_for_value("the tasks to go", "", || skep(worker, "ps -aq").ok());
+    worker.stop();
+    age_lines(worker, "kept", 13);
+    age_lines(worker, "expired", 15);
+    worker.start();
+    wait_for_value("the lines of 13 and of 15 days", ["line of kept\n", ""], || {
+        ["kept", "expired"].map(|name| skep(manager, &search(name)).out)
+    });
+}
+
 #[test]
 fn token_sees_the_past_of_its_stack_until_an_admin_purges_it() {
     if !can_run() {
