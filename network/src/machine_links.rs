@@ -59,6 +59,20 @@ impl MachineLinks {
         Ok(found)
     }
 
+    /// Returns the addresses that the internet can reach, in ascending order. Those of Skep's interfaces are left out.
+    pub(crate) fn public_addresses(&mut self) -> Result<Vec<IpAddr>, NetworkError> {
+        let mut found = Vec::new();
+        for (index, address) in self.list(&bridge::list_all_addresses(), bridge::parse_any_address)? {
+            if skep_common::address::is_public(address) {
+                let link = self.socket().and_then(|socket| socket.get(&link::get_index(index), link::parse));
+                let link = link.map_err(NetworkError::ReadLinks)?;
+                found.extend(link.filter(|link| link.group != bridge::GROUP).map(|_| address));
+            }
+        }
+        found.sort_unstable();
+        Ok(found)
+    }
+
     /// Returns the MTU of the route to the Internet, or `None` if there is no such route.
     pub(crate) fn mtu(&mut self) -> Option<u32> {
         let socket = self.socket().ok()?;

@@ -151,6 +151,12 @@ impl Network {
         self.state.lock().allow_forwarding(interface)
     }
 
+    /// Returns the public addresses of the machine. The list is empty if the kernel does not answer.
+    #[must_use]
+    pub fn public_addresses(&self) -> Vec<IpAddr> {
+        MachineLinks::default().public_addresses().unwrap_or_default()
+    }
+
     /// Returns the routable IPv6 addresses of the machine. The list is empty if containers cannot
     /// use IPv6 on this machine.
     #[must_use]

@@ -53,6 +53,7 @@ mod outages;
 mod overlays;
 mod own_registry;
 mod port_forward;
+mod private_ports;
 mod problems;
 mod readiness;
 mod recipes;

@@ -286,6 +286,7 @@ impl Executor for RuntimeExecutor {
             describe_machine().map_err(|error| ExecError::of_node("read the resources of the machine", error))?;
         let ability = self.runtime.id_mapping_obstacle().unwrap_or(confine::FULL);
         machine.engine_labels.insert(confine::CONFINE_LABEL.to_owned(), ability.to_owned());
+        machine.public_addresses = Some(self.networks.public_addresses().await);
         let data = self.inventory.report().await;
         let used_ranges = self.networks.used_ranges().await;
         Ok(NodeDescription { data_path_key, ipv6_addresses, generic_resources, data, used_ranges, ..machine })

@@ -64,6 +64,14 @@ impl AgentConfig {
         // The labels of the executor say what the node can do, so no option replaces them.
         description.engine_labels = self.labels.clone().into_iter().chain(description.engine_labels).collect();
         description.data_path_address = self.data_path_address;
+        // An operator who advertises the address of a router says that only this node uses it.
+        if let Some(own) = &mut description.public_addresses
+            && let Ok(advertised) = self.address.parse::<IpAddr>().map(|address| address.to_canonical())
+            && skep_common::address::is_public(advertised)
+            && !own.contains(&advertised)
+        {
+            own.insert(0, advertised);
+        }
         description
     }
 

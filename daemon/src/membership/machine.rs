@@ -86,7 +86,9 @@ impl Machine {
     /// # Errors
     /// If the resources of the machine cannot be read.
     pub(super) async fn description(&self) -> anyhow::Result<NodeDescription> {
-        let found = self.executor(None).describe().await?;
+        let mut found = self.executor(None).describe().await?;
+        // The swarm may be in an upgrade. The first session sends the rest.
+        found.limit_to(skep_proto::model::FeatureLevel::LAST_RELEASE);
         let MembershipConfig { hostname, labels, .. } = &self.config;
         Ok(NodeDescription {
             hostname: hostname.clone(),

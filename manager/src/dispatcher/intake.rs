@@ -11,7 +11,7 @@ use std::fmt;
 use skep_proto::convert::required;
 use skep_proto::model::data::DATA_BYTES_MAX;
 use skep_proto::model::text::shorten;
-use skep_proto::model::{ClusterEpoch, NodeDescription, Platform, TaskId, TaskStatus};
+use skep_proto::model::{ClusterEpoch, FeatureLevel, NodeDescription, Platform, TaskId, TaskStatus};
 use skep_proto::pb;
 
 use super::error::DispatchError;
@@ -52,6 +52,8 @@ impl fmt::Display for ShortenedTexts {
 pub struct AgentHello {
     /// Description of the machine.
     pub description: Box<NodeDescription>,
+    /// The feature level at which the description was read.
+    pub level: FeatureLevel,
     /// The address that the agent has reported for itself. Empty if unknown.
     pub address: String,
     /// Time on the machine's clock when the agent sent the `Hello` message. 0 if the agent does not
@@ -67,8 +69,8 @@ pub struct AgentHello {
 
 /// Reads a `Hello` message. Also returns the names of the fields that were too long.
 #[must_use]
-pub(crate) fn read_hello(hello: pb::Hello) -> (AgentHello, ShortenedTexts) {
-    let (description, mut cut) = read_description(hello.description.unwrap_or_default());
+pub(crate) fn read_hello(hello: pb::Hello, level: FeatureLevel) -> (AgentHello, ShortenedTexts) {
+    let (description, mut cut) = read_description(hello.description.unwrap_or_default(), level);
     let mut managers = hello.managers;
     let named = managers.len();
     managers.retain(|address| address.len() <= NAME_BYTES_MAX);
@@ -87,7 +89,7 @@ pub(crate) fn read_hello(hello: pb::Hello) -> (AgentHello, ShortenedTexts) {
         credentials
     });
     let (clock_ms, epoch) = (hello.clock_ms, ClusterEpoch(hello.epoch));
-    (AgentHello { description, address, clock_ms, credentials, epoch, managers }, cut)
+    (AgentHello { description, level, address, clock_ms, credentials, epoch, managers }, cut)
 }
 
 /// Reads the credentials of an agent. Returns `None` if the digest of a root certificate is too
@@ -101,9 +103,13 @@ pub(crate) fn read_credentials(said: pb::Credentials) -> Option<NodeCredentials>
 /// Reads a node description. If the labels are too long in total, the last labels are dropped. A
 /// label is never shortened, because it would then be a different label.
 #[must_use]
-pub(crate) fn read_description(said: pb::NodeDescription) -> (Box<NodeDescription>, ShortenedTexts) {
+pub(crate) fn read_description(
+    said: pb::NodeDescription,
+    level: FeatureLevel,
+) -> (Box<NodeDescription>, ShortenedTexts) {
     let mut cut = ShortenedTexts::default();
     let mut read = NodeDescription::from(said);
+    read.limit_to(level);
     let mut name = |what, text: &mut String| *text = cut.shorten(what, std::mem::take(text), NAME_BYTES_MAX);
     let Platform { os, architecture } = &mut read.platform;
     name("hostname", &mut read.hostname);
@@ -180,7 +186,7 @@ mod tests {
             credentials: Some(pb::Credentials { root: vec![1; 33], ..pb::Credentials::default() }),
             ..pb::Hello::default()
         };
-        let (greeting, cut) = read_hello(hello);
+        let (greeting, cut) = read_hello(hello, FeatureLevel::NEWEST);
         let said = pb::NodeDescription::from(&*greeting.description);
         assert!(said.encoded_len() < 4 * NAME_BYTES_MAX + REASON_BYTES_MAX + 100, "{}", said.encoded_len());
         assert!(said.hostname.starts_with('é') && said.engine_labels == BTreeMap::from([("a".into(), "1".into())]));
@@ -200,7 +206,7 @@ mod tests {
             engine_labels: labels,
             ..NodeDescription::default()
         };
-        let (read, cut) = read_description((&usual).into());
+        let (read, cut) = read_description((&usual).into(), FeatureLevel::NEWEST);
         assert!(cut.is_empty() && *read == usual, "{cut}");
     }
 

@@ -17,8 +17,8 @@ pub(super) struct SentPaths {
     copies: Option<pb::BoundCopies>,
     moves: Option<pb::VolumeOrders>,
     jobs: Option<pb::BackupJobs>,
-    /// The feature level at which the paths were sent.
-    level: FeatureLevel,
+    /// The feature level at which the node has last described itself, or was asked to.
+    pub(super) level: Option<FeatureLevel>,
 }
 
 impl SentPaths {
@@ -45,12 +45,12 @@ impl SentPaths {
     fn changed_paths(&mut self, state: &State) -> Option<pb::WatchedPaths> {
         let level = state.feature_level();
         // The store may have ignored a part of the node's description at the lower level.
-        let describe_again = self.paths.is_some() && level != self.level;
+        let describe_again = self.level.is_some_and(|described| described != level);
         let wanted = state.watched_paths();
         if !describe_again && self.paths.as_ref().is_some_and(|sent| Arc::ptr_eq(sent, wanted)) {
             return None;
         }
-        (self.paths, self.level) = (Some(Arc::clone(wanted)), level);
+        (self.paths, self.level) = (Some(Arc::clone(wanted)), Some(level));
         let mut bytes = 0;
         let paths = wanted.iter().take_while(|path| {
             bytes += path.len();

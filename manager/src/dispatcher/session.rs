@@ -12,7 +12,7 @@ use skep_proto::convert::required;
 use skep_proto::model::digest::PartDigests;
 use skep_proto::model::moment::millis;
 use skep_proto::model::{
-    Moment, NodeDescription, NodeId, NodeRole, NodeState, SessionId, TaskId, TaskState, TaskStatus,
+    FeatureLevel, Moment, NodeDescription, NodeId, NodeRole, NodeState, SessionId, TaskId, TaskState, TaskStatus,
 };
 use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as FromAgent;
@@ -160,6 +160,11 @@ impl SessionQueue {
         self.sent.running = earlier.running_tasks;
     }
 
+    /// Sets the feature level at which the first description was read. The level may have risen since then.
+    pub(crate) fn set_described_level(&mut self, level: FeatureLevel) {
+        self.paths.level = Some(level);
+    }
+
     /// Lowers the size up to which a swarm is small, so that a few simulated nodes can form a large one.
     pub fn set_small_swarm_max(&mut self, nodes: usize) {
         self.networks.peers.small_swarm_max = nodes;
@@ -303,7 +308,7 @@ impl SessionQueue {
             FromAgent::Goodbye(_) => Ok(vec![SessionAction::End(SessionEnd::Goodbye)]),
             FromAgent::Credentials(credentials) => Ok(vec![self.handle_credentials(credentials)]),
             FromAgent::Description(description) => {
-                let (description, cut) = intake::read_description(*description);
+                let (description, cut) = intake::read_description(*description, state.feature_level());
                 let refused = (!cut.is_empty()).then(|| SessionAction::PartRefused(format!("too long: {cut}")));
                 Ok(refused.into_iter().chain([SessionAction::DescriptionChanged(description)]).collect())
             }

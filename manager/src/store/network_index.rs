@@ -297,9 +297,12 @@ impl NetworkIndex {
     pub(super) fn update_node(&mut self, before: Option<&Node>, after: Option<&Node>) {
         self.update_containers(before, after);
         let [before, after] = [before, after].map(|node| node.filter(|node| node.status.number != 0));
-        if before.map(describe_peer) == after.map(describe_peer) {
+        let [was_observed, is_observed] = [before, after].map(|node| node.and_then(Node::observed_address));
+        if before.map(describe_peer) == after.map(describe_peer) && was_observed == is_observed {
             return;
         }
+        // The private ports of all nodes depend on it.
+        self.audience.is_everybody |= was_observed != is_observed;
         let had_public = self.has_public_node();
         if let Some(node) = before {
             self.public.remove(&node.id);

@@ -65,6 +65,8 @@ pub(crate) type ConfinedMembers = BTreeMap<[u8; 6], Reach>;
 pub struct ClosedNodes {
     /// Their addresses.
     pub addresses: BTreeSet<IpAddr>,
+    /// Those of the addresses that belong to routers. Private ports refuse them, because other machines share them.
+    pub observed: BTreeSet<IpAddr>,
     /// The TCP ports that stay open.
     pub route_ports: Vec<u16>,
     /// Whether the edge of this node listens on these ports.
@@ -244,11 +246,12 @@ impl Table {
         self.socket().and_then(|socket| table.read_elements(socket, set)).into_iter().flatten().flatten().collect()
     }
 
-    /// Returns the sets with the addresses of the nodes.
-    pub(super) fn node_sets(&self) -> [(SetSpec, Option<Elements>); 2] {
+    /// Returns the sets with those addresses of the nodes that `is_wanted` accepts.
+    pub(super) fn node_sets(&self, is_wanted: fn(&ClosedNodes, &IpAddr) -> bool) -> [(SetSpec, Option<Elements>); 2] {
         [V4, V6].map(|version| {
             let elements = |known: &ClosedNodes| {
-                let addresses = known.addresses.iter().filter(|it| IpVersion::of(**it) == version);
+                let addresses =
+                    known.addresses.iter().filter(|it| IpVersion::of(**it) == version && is_wanted(known, it));
                 addresses.map(|address| (octets(*address), Bytes::new())).collect()
             };
             (nodes(version), self.confined.nodes.as_ref().map(elements))
@@ -287,7 +290,7 @@ impl Table {
         }
         let member = |(mac, targets): (&[u8; 6], &Reach)| (mac.to_vec(), chain_name(targets).into_bytes());
         let mut sets = vec![(members(), Some(wanted.iter().map(member).collect()))];
-        sets.extend(self.node_sets());
+        sets.extend(self.node_sets(|_, _| true));
         sets.extend([V4, V6].map(|version| (refused(version), None)));
         let repaired = self.repair_with_sets(&self.confined_id(), &self.confined.chains(), sets);
         repaired.map_err(|source| self.change_error("set the rules for confined containers", source))

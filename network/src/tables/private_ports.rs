@@ -102,7 +102,7 @@ impl Table {
         }
         let chains = if wanted.is_empty() { Chains::new() } else { chains() };
         let mut sets = vec![(ports(), Some(wanted))];
-        sets.extend(self.node_sets());
+        sets.extend(self.node_sets(|nodes, address| !nodes.observed.contains(address)));
         self.repair_with_sets(&table, &chains, sets)
             .map_err(|source| self.change_error("close the private ports", source))
     }

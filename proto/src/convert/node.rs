@@ -105,6 +105,9 @@ impl From<&NodeStatus> for pb::NodeStatus {
 /// each address needs a network rule on every other node.
 const IPV6_ADDRESSES_MAX: usize = 16;
 
+/// Maximum number of public addresses in a description. Further ones are dropped.
+const PUBLIC_ADDRESSES_MAX: usize = 256;
+
 impl From<pb::NodeDescription> for NodeDescription {
     fn from(part: pb::NodeDescription) -> Self {
         let platform = part.platform.unwrap_or_default();
@@ -127,6 +130,9 @@ impl From<pb::NodeDescription> for NodeDescription {
                 .collect(),
             data: part.data.unwrap_or_default().into(),
             used_ranges: part.used_ranges.iter().take(USED_RANGES_MAX).filter_map(|text| text.parse().ok()).collect(),
+            public_addresses: part
+                .own_addresses
+                .map(|own| own.public.iter().take(PUBLIC_ADDRESSES_MAX).filter_map(|text| text.parse().ok()).collect()),
         }
     }
 }
@@ -148,6 +154,9 @@ impl From<&NodeDescription> for pb::NodeDescription {
             ipv6_addresses: part.ipv6_addresses.iter().take(IPV6_ADDRESSES_MAX).map(ToString::to_string).collect(),
             data: (part.data != NodeData::default()).then(|| (&part.data).into()),
             used_ranges: part.used_ranges.iter().take(USED_RANGES_MAX).map(ToString::to_string).collect(),
+            own_addresses: part.public_addresses.as_ref().map(|all| pb::OwnAddresses {
+                public: all.iter().take(PUBLIC_ADDRESSES_MAX).map(ToString::to_string).collect(),
+            }),
         }
     }
 }
@@ -221,6 +230,7 @@ mod tests {
                 data_path_key: Some([7; 32]),
                 ipv6_addresses: vec!["2001:db8::1".parse().unwrap()],
                 used_ranges: vec!["10.0.0.0/22".parse().unwrap()],
+                public_addresses: Some(vec![[203, 0, 113, 1].into()]),
                 ..NodeDescription::default()
             },
             status: NodeStatus {

@@ -162,9 +162,18 @@ pub struct NodeDescription {
     /// The IPv4 ranges that the machine and its own bridges use. New overlay networks avoid them.
     /// Agents of the releases report none, and all later agents at least one.
     pub used_ranges: Vec<IpNet>,
+    /// The public addresses that the machine has, or that the node advertises. `None` if they are unknown.
+    pub public_addresses: Option<Vec<IpAddr>>,
 }
 
 impl NodeDescription {
+    /// Removes the fields that the managers cannot store at a feature level.
+    pub fn limit_to(&mut self, level: FeatureLevel) {
+        if level < FeatureLevel::NEWEST {
+            self.public_addresses = None;
+        }
+    }
+
     /// Returns the newest feature level that the node understands.
     #[must_use]
     pub fn protocol(&self) -> FeatureLevel {
@@ -272,6 +281,15 @@ impl Node {
     #[must_use]
     pub fn data_path_address(&self) -> Option<IpAddr> {
         self.description.data_path_address.or_else(|| self.status.address.parse().ok()).map(|it| it.to_canonical())
+    }
+
+    /// Returns the public address at which the managers see this node, if the node neither has nor advertises it.
+    /// Such an address belongs to a router, and other machines may share it.
+    #[must_use]
+    pub fn observed_address(&self) -> Option<IpAddr> {
+        let own = self.description.public_addresses.as_ref()?;
+        let address = self.status.address.parse::<IpAddr>().ok()?.to_canonical();
+        (skep_common::address::is_public(address) && !own.contains(&address)).then_some(address)
     }
 
     /// Returns whether the scheduler may place new tasks on the node.

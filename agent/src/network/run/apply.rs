@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::io::Write;
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -140,6 +140,7 @@ impl NodeNetworks {
         if let Some(nodes) = page.nodes.take() {
             self.0.runtime.network().close_nodes(skep_runtime::network::ClosedNodes {
                 addresses: nodes.addresses.iter().filter_map(|text| text.parse().ok()).collect(),
+                observed: nodes.observed.iter().filter_map(|text| text.parse().ok()).collect(),
                 route_ports: nodes.route_ports.iter().filter_map(|port| u16::try_from(*port).ok()).collect(),
                 serves_routes: nodes.serves_routes,
             });
@@ -228,6 +229,11 @@ impl NodeNetworks {
     /// Returns this node's IPv6 addresses, which are advertised to the other nodes.
     pub(crate) async fn ipv6_addresses(&self) -> Vec<Ipv6Addr> {
         self.blocking(|shared| shared.runtime.mesh().ipv6_addresses()).await
+    }
+
+    /// Returns the public addresses of this machine.
+    pub(crate) async fn public_addresses(&self) -> Vec<IpAddr> {
+        self.blocking(|shared| shared.runtime.network().public_addresses()).await
     }
 
     /// Returns the ranges that overlay networks should avoid on this node.

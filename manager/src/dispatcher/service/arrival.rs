@@ -70,7 +70,8 @@ impl AgentStream {
         let machine = CallingMachine { id, address: self.peer.map(|peer| peer.0.ip().to_canonical()) };
         let is_copy = hello.is_copy || self.has_original(&machine).await;
         let earlier = EarlierSession::take(&mut hello);
-        let (hello, cut) = intake::read_hello(*hello);
+        let level = self.dispatcher.store.read().feature_level();
+        let (hello, cut) = intake::read_hello(*hello, level);
         if !cut.is_empty() {
             tracing::warn!(node.id = %self.node, %cut, "texts in a node's hello are too long; they were shortened or removed");
         }

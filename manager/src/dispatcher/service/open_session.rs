@@ -94,6 +94,7 @@ impl OpenSession {
         let mut queue =
             SessionQueue::new(stream.node, handle.session, &channels.settings.borrow_and_update(), &store.read());
         queue.continue_from(earlier);
+        queue.set_described_level(hello.level);
         if let Some(credentials) = hello.credentials {
             queue.set_credentials(credentials.clone());
             stream.dispatcher.store.set_credentials(stream.node, credentials);
