@@ -40,6 +40,8 @@ pub struct TaskAssignment {
     /// Version of the assignment, which grows with every change. The agent ignores an assignment
     /// with a lower version.
     pub generation: u64,
+    /// The earlier task whose hostname this one keeps, if the managers know of one.
+    pub named_after: Option<TaskId>,
 }
 
 impl TryFrom<pb::Assignments> for Assignments {
@@ -106,6 +108,7 @@ impl TryFrom<pb::Assignment> for TaskAssignment {
             template: (ServiceId::from_bytes(&message.service_id)?, message.spec_version),
             slot: message.slot,
             generation: message.generation,
+            named_after: TaskId::from_bytes(&message.named_after).ok(),
         })
     }
 }
@@ -119,6 +122,7 @@ impl From<&TaskAssignment> for pb::Assignment {
             slot: assignment.slot,
             desired: pb::DesiredState::from(assignment.desired).into(),
             generation: assignment.generation,
+            named_after: assignment.named_after.map(|task| task.to_bytes()).unwrap_or_default(),
         }
     }
 }
@@ -143,7 +147,14 @@ mod tests {
 
     fn assignment() -> TaskAssignment {
         let (task, template) = (TaskId::new(3), (ServiceId::new(1), 2));
-        TaskAssignment { task, template, slot: 4, desired: DesiredState::Running, generation: 5 }
+        TaskAssignment {
+            task,
+            template,
+            slot: 4,
+            desired: DesiredState::Running,
+            generation: 5,
+            named_after: Some(TaskId::new(6)),
+        }
     }
 
     #[test]

@@ -52,6 +52,8 @@ pub struct TaskOrder {
     pub node: NodeId,
     /// The template of the task.
     pub template: Arc<Template>,
+    /// The earlier task whose hostname this one keeps, if the managers know of one.
+    pub named_after: Option<TaskId>,
 }
 
 impl TaskOrder {

@@ -237,6 +237,7 @@ mod tests {
             slot: 4,
             desired: DesiredState::Running,
             generation: 5,
+            named_after: Some(TaskId::new(2)),
         };
         let status = TaskStatus { exit_code: Some(7), ..TaskStatus::new(TaskState::Failed, Moment(6), "started") };
         TaskList { templates: vec![Arc::new(template)], records: vec![TaskRecord { assignment, status }] }

@@ -143,6 +143,9 @@ pub trait Executor: Send + Sync + 'static {
     /// the others.
     async fn recover_volumes(&self, _started: &[TaskOrder]) {}
 
+    /// Records the hostnames of these tasks for their successors. The last task of a slot counts.
+    fn recover_hostnames(&self, _executed: &[TaskOrder]) {}
+
     /// Measures a running task for the autoscaler. Returns `None` if the task does not run. The call
     /// takes at most two seconds.
     async fn measure(&self, probe: &pb::UsageProbe) -> Option<pb::TaskUsage>;

@@ -72,6 +72,7 @@ struct WorkerTask {
     machine: TaskMachine,
     slot: u32,
     template: TemplateKey,
+    named_after: Option<TaskId>,
     /// The cached encoding of this task for the task list file. Each step clears the cache.
     encoded: Option<Box<[u8]>>,
 }
@@ -251,8 +252,8 @@ impl Worker {
         if let Some(spec) = self.specs.get_mut(&order.template) {
             spec.uses += 1;
         }
-        self.tasks
-            .insert(order.task, WorkerTask { machine, slot: order.slot, template: order.template, encoded: None });
+        let TaskAssignment { slot, template, named_after, .. } = *order;
+        self.tasks.insert(order.task, WorkerTask { machine, slot, template, named_after, encoded: None });
         self.fence(order.task);
     }
 
@@ -320,7 +321,13 @@ impl Worker {
     fn order(&self, id: TaskId) -> Option<TaskOrder> {
         let held = self.tasks.get(&id)?;
         let template = self.template(held)?;
-        Some(TaskOrder { task: id, slot: held.slot, node: self.node, template: Arc::clone(template) })
+        Some(TaskOrder {
+            task: id,
+            slot: held.slot,
+            node: self.node,
+            template: Arc::clone(template),
+            named_after: held.named_after,
+        })
     }
 
     fn template(&self, held: &WorkerTask) -> Option<&Arc<Template>> {

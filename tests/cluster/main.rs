@@ -29,6 +29,7 @@ mod first_writes;
 mod follow;
 mod followers;
 mod history;
+mod hostnames;
 mod image_volumes;
 mod interrupted_joins;
 mod job_inputs;

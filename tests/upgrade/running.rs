@@ -1,5 +1,6 @@
 //! Upgrades running nodes of the last release, whose services have data.
 
+mod hostnames;
 mod postgres;
 
 use std::fs;

@@ -181,7 +181,13 @@ pub(crate) mod tests {
             spec: TaskSpec { container, limits, ..TaskSpec::default() },
             ports: vec![port(PublishMode::Ingress, 8080), port(PublishMode::Host, 9090)],
         };
-        TaskOrder { task: TaskId::new(7), slot: 3, node: NodeId::new(9), template: Arc::new(template) }
+        TaskOrder {
+            task: TaskId::new(7),
+            slot: 3,
+            node: NodeId::new(9),
+            template: Arc::new(template),
+            named_after: None,
+        }
     }
 
     fn info(id: ContainerId, spec: ContainerSpec) -> ContainerInfo {

@@ -123,7 +123,7 @@ impl Inventory {
     }
 
     /// Begins to store the bindings, unless an earlier write still waits for the disk.
-    fn store_bindings(&self) {
+    pub(super) fn store_bindings(&self) {
         let (volumes, mut storing) = (self.0.containers.volumes().clone(), self.0.storing.lock());
         if volumes.has_unstored_bindings() && storing.as_ref().is_none_or(JoinHandle::is_finished) {
             *storing = Some(spawn_blocking(move || volumes.store_bindings()));
@@ -218,6 +218,7 @@ impl InventoryState {
         let mut data = NodeData { is_complete: true, stacks: stacks(&volumes), marks, ..NodeData::default() };
         data.marks.deleted.clone_from(&bindings.deleted);
         data.marks.given_up.clone_from(&bindings.given_up);
+        data.marks.named_after = super::hostnames::of_bound_replicas(&bindings);
         if let Some(round) = round {
             self.skip_idle(&mut volumes, &bound, round, &mut data);
         }

@@ -7,6 +7,7 @@
 //!
 //! - The executor expands the placeholders in the environment and the hostname. The managers cannot
 //!   do this, because only the node knows its own hostname.
+//! - A replica with data keeps the hostname of its first task (`hostnames.rs`).
 //! - An earlier attempt to prepare a task may have left a container behind. The executor removes
 //!   this container before it creates the new one. A started container is never created again.
 //! - The container publishes the host-mode ports, and [`crate::network`] publishes the ingress
@@ -42,6 +43,7 @@ pub mod container;
 pub mod describe;
 pub mod firewall;
 mod history;
+mod hostnames;
 mod image_copy;
 mod inventory;
 mod kill_order;

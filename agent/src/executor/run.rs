@@ -1,6 +1,7 @@
 //! An executor that runs tasks as containers of the engine.
 
 mod calls;
+mod hostnames;
 mod image_volumes;
 mod images;
 mod namespaces;
@@ -132,6 +133,7 @@ impl RuntimeExecutor {
         self.add_kept_volumes(order, &mut config).await?;
         config.spec.oom_score_adj = kill_order::score(&order.template, &self.declared_paths(&config.spec.image));
         self.share_namespaces(&order.template.spec, &mut config.spec.namespaces)?;
+        self.keep_hostname(order, &mut config.spec);
         let mut steps = pre_start::containers(order, &mut config, &self.hostname)
             .map_err(|error| ExecError::of_task(action, error))?;
         for image in steps.iter_mut().map(|step| &mut step.config.spec.image) {
@@ -492,6 +494,10 @@ impl Executor for RuntimeExecutor {
         started.iter().for_each(|order| self.follow_logs(order, self.kept_logs(order.task)));
         self.keep_lost_volumes(started).await;
         self.keep_earlier_mounts(started).await;
+    }
+
+    fn recover_hostnames(&self, executed: &[TaskOrder]) {
+        self.record_earlier_hostnames(executed);
     }
 
     async fn measure(&self, probe: &pb::UsageProbe) -> Option<pb::TaskUsage> {

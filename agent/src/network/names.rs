@@ -44,7 +44,8 @@ impl NetworkView {
         for task in self.ready_tasks(network, service).chain(self.starting_tasks(network, service)) {
             let is_hidden = has_service_hostname(task, known) || (!task.ready && taken.contains(&task.hostname));
             let hostname = (!is_hidden && !task.hostname.is_empty()).then(|| task.hostname.clone());
-            records.extend(own_records(task, hostname.into_iter().chain(short_id(task))));
+            let defaults = [&task.task_id, &task.named_after].into_iter().filter_map(|id| short_id(id));
+            records.extend(own_records(task, hostname.into_iter().chain(defaults)));
         }
         records
     }
@@ -103,8 +104,8 @@ fn own_records(task: &pb::NetworkEndpoint, other: impl Iterator<Item = String>) 
 }
 
 /// Returns the short id of a task's container, which is also its default hostname.
-fn short_id(task: &pb::NetworkEndpoint) -> Option<String> {
-    Some(default_hostname(&TaskId::from_bytes(&task.task_id).ok()?.container_id()).to_owned())
+fn short_id(task: &[u8]) -> Option<String> {
+    Some(default_hostname(&TaskId::from_bytes(task).ok()?.container_id()).to_owned())
 }
 
 fn service_names(service: &pb::NetworkService) -> impl Iterator<Item = &String> {

@@ -61,7 +61,8 @@ fn assignment_of(task: u128, desired: pb::DesiredState) -> FromManager {
     let template =
         pb::TaskTemplate { service_id: service_id.clone(), spec: Some(spec), spec_version, ..Default::default() };
     let (task, desired) = (task.to_be_bytes().to_vec(), desired.into());
-    let order = pb::Assignment { task, service_id, spec_version, slot: 1, desired, generation: 1 };
+    let order =
+        pb::Assignment { task, service_id, spec_version, slot: 1, desired, generation: 1, named_after: Vec::new() };
     FromManager::Assignments(pb::Assignments {
         complete: true,
         complete_end: true,
@@ -136,6 +137,7 @@ fn fenced() -> (NodeMachine, Vec<NodeEffect>) {
         slot: 1,
         desired: pb::DesiredState::Running.into(),
         generation: 1,
+        named_after: Vec::new(),
     };
     let (templates, tasks) = (vec![template], vec![task]);
     let set = pb::Assignments { complete: true, complete_end: true, templates, tasks, ..Default::default() };

@@ -93,6 +93,7 @@ impl Driver {
         let list = files.read_list()?;
         let found = executor.recover().await.map_err(AgentError::Recover)?;
         executor.recover_volumes(&list.started(config.identity.node)).await;
+        executor.recover_hostnames(&list.executed(config.identity.node));
         let description = executor.describe().await.map_err(AgentError::Describe)?;
         let (description, epoch) = (config.override_description(description), files.read_epoch());
         let mut driver = Self::new(config, executor, connector, inbox, files);

@@ -283,6 +283,7 @@ fn wanted() -> ToAgent {
         slot: 1,
         desired: pb::DesiredState::from(DesiredState::Running).into(),
         generation: 1,
+        named_after: Vec::new(),
     };
     ToAgent::Assignments(pb::Assignments {
         complete: true,

@@ -155,7 +155,8 @@ mod tests {
             spec: TaskSpec { container, on_disconnect, ..TaskSpec::default() },
             ports: Vec::new(),
         };
-        let task = TaskAssignment { task: TASK, template: template.key(), slot: 1, desired, generation: 1 };
+        let task =
+            TaskAssignment { task: TASK, template: template.key(), slot: 1, desired, generation: 1, named_after: None };
         let templates = vec![(template.key(), Ok(template))];
         Assignments { complete: true, complete_end: true, templates, tasks: vec![task], ..Assignments::default() }
     }

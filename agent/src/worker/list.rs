@@ -33,14 +33,23 @@ pub struct TaskList {
 impl TaskList {
     /// Returns the tasks whose programs may have run, with those that have not ended last.
     pub(crate) fn started(&self, node: NodeId) -> Vec<TaskOrder> {
-        let mut records: Vec<&TaskRecord> = self.records.iter().collect();
-        records.retain(|record| {
+        self.orders(node, |record| {
             record.assignment.desired >= DesiredState::Running && record.status.state != TaskState::Rejected
-        });
+        })
+    }
+
+    /// Like [`Self::started`], but only the tasks whose programs are known to have run.
+    pub(crate) fn executed(&self, node: NodeId) -> Vec<TaskOrder> {
+        self.orders(node, |record| !record.status.container_id.is_empty())
+    }
+
+    fn orders(&self, node: NodeId, is_wanted: fn(&TaskRecord) -> bool) -> Vec<TaskOrder> {
+        let mut records: Vec<&TaskRecord> = self.records.iter().filter(|record| is_wanted(record)).collect();
         records.sort_by_key(|record| (!record.status.state.is_terminal(), record.assignment.generation));
         let order = |TaskRecord { assignment, .. }: &TaskRecord| {
             let template = self.templates.iter().find(|template| template.key() == assignment.template)?;
-            Some(TaskOrder { task: assignment.task, slot: assignment.slot, node, template: Arc::clone(template) })
+            let TaskAssignment { task, slot, named_after, .. } = *assignment;
+            Some(TaskOrder { task, slot, node, template: Arc::clone(template), named_after })
         };
         records.into_iter().filter_map(order).collect()
     }
@@ -86,6 +95,7 @@ impl Worker {
 fn record(task: TaskId, held: &WorkerTask) -> TaskRecord {
     let WorkerTask { machine, slot, template, .. } = held;
     let (desired, generation) = (machine.desired(), machine.generation());
-    let assignment = TaskAssignment { task, template: *template, slot: *slot, desired, generation };
+    let assignment =
+        TaskAssignment { task, template: *template, slot: *slot, desired, generation, named_after: held.named_after };
     TaskRecord { assignment, status: machine.stored_status() }
 }

@@ -27,6 +27,7 @@ fn task(bits: u128, version: u64) -> TaskAssignment {
         slot: 1,
         desired: DesiredState::Running,
         generation: 1,
+        named_after: None,
     }
 }
 

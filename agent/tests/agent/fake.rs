@@ -221,6 +221,7 @@ pub(crate) fn set(image: &str, tasks: &[TaskId], desired: DesiredState) -> ToAge
         slot: 1,
         desired: pb::DesiredState::from(desired).into(),
         generation: 1,
+        named_after: Vec::new(),
     };
     ToAgent::Assignments(pb::Assignments {
         complete: true,

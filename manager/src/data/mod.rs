@@ -20,6 +20,7 @@
 //!   rules of earlier levels are in `store/migrate`.
 //! - **Crash and leader change.** The claims follow from the stored state, so a new leader makes the
 //!   missing ones.
+//! - **Hostnames.** A claim also carries the hostname of its slot to other nodes (`hostnames.rs`).
 //! - **Names** find the data only the first time, and for tasks that only read (`needs.rs`).
 //! - **Why a claim names its service.** It must outlive the service and the node, so it cannot be a
 //!   part of either.
@@ -37,6 +38,7 @@ mod database;
 pub(crate) mod explain;
 mod first_write;
 mod given_up;
+mod hostnames;
 mod identity;
 pub(crate) mod image_volumes;
 mod last_use;

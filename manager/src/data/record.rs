@@ -106,6 +106,7 @@ impl ClaimBatch<'_> {
             }
             next.mark.content =
                 state.reported_mark(claim).map_or(next.mark.content, |it| it.content.max(next.mark.content));
+            next.named_after = state.due_named_after(claim);
             match state.service_by_name(&claim.service) {
                 // The service was removed between the decision on this claim and its commit.
                 None if !claim.is_left() => next.left = state.index(),
@@ -183,7 +184,9 @@ impl ClaimBatch<'_> {
                 let DataClaim { mark, is_shared, lost_at, .. } = *old;
                 let new = view.new_claim(&tie.source, tie.target, slot, old.node);
                 let hostname = old.hostname.clone();
-                self.record(DataClaim { hostname, mark, is_shared, lost_at, ..new }.with_history_of(old));
+                let is_renamed = old.slot == slot && view.is_renamed_from(old);
+                let named_after = if is_renamed { old.named_after.or(new.named_after) } else { new.named_after };
+                self.record(DataClaim { hostname, mark, is_shared, lost_at, named_after, ..new }.with_history_of(old));
             }
         }
     }
@@ -207,7 +210,9 @@ impl ClaimBatch<'_> {
             }
             let is_free = claims.get(&old.source, old.slot, &claim.service).is_none();
             if is_free && old.slot != claim.slot && (old.node != claim.node || old.since > claim.since) {
+                let is_renamed = old.image == claim.image && is_same_path(&old.target, &claim.target);
                 let heir = DataClaim {
+                    named_after: if is_renamed { old.named_after } else { None },
                     service: claim.service.clone(),
                     stack: claim.stack.clone(),
                     left: 0,

@@ -3,6 +3,7 @@
 mod caches;
 mod deploys;
 mod first_writes;
+mod hostnames;
 mod image_volumes;
 mod last_use;
 mod overlap;
@@ -19,8 +20,8 @@ use skep_proto::model::data_mark::{CopyEvents, DataContent, DataId, DataMark, Da
 use skep_proto::model::mount::BindOptions;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{
-    Availability, Cluster, DataKind, Mode, Mount, MountKind, Node, NodeData, NodeState, ServiceId, ServiceName,
-    ServiceSpec, Slot, Task, TaskState,
+    Availability, Cluster, DataKind, Mode, Mount, MountKind, Node, NodeData, NodeId, NodeState, ServiceId, ServiceName,
+    ServiceSpec, Slot, Task, TaskId, TaskState,
 };
 use skep_proto::pb::{self, DataChoice};
 
@@ -48,6 +49,8 @@ struct Swarm {
     last_id: u64,
     /// What node 1 reports on the volumes of images.
     first_writes: Option<pb::FirstWrites>,
+    /// What each node reports on the hostnames of its replicas.
+    named_after: BTreeMap<NodeId, BTreeMap<String, TaskId>>,
 }
 
 fn spec(name: &str, mode: Mode, source: &str) -> ServiceSpec {
@@ -122,6 +125,7 @@ impl Swarm {
             given_up: BTreeMap::new(),
             last_id: 0,
             first_writes: None,
+            named_after: BTreeMap::new(),
         }
     }
 
@@ -173,6 +177,7 @@ impl Swarm {
                 hands_over: true,
                 kept_for: disk.keys().filter_map(|it| Some(ImageVolumeSource::parse(it)?.service)).collect(),
                 first_writes: self.first_writes.clone().filter(|_| id == node_id(1)).map(Box::new),
+                named_after: self.named_after.get(&id).cloned().unwrap_or_default(),
                 ..DataMarks::default()
             };
             disk.retain(|source, _| image_volume_path(source).is_none());

@@ -300,6 +300,7 @@ impl<'a> DataView<'a> {
             abandoned_turn: 0,
             partners: Vec::new(),
             stack_shape: 0,
+            named_after: self.state.slot_named_after(&self.spec.name.folded(), slot),
         }
     }
 }

@@ -154,7 +154,8 @@ impl SentAssignments {
                     let fresh = !self.running.contains(&task.id) && self.templates.insert(key);
                     let template =
                         fresh.then(|| state.service(key.0).and_then(|s| template(state, s, key.1))).flatten();
-                    pages.task(assignment(task, desired), template);
+                    let named_after = state.task_named_after(task).map(|first| first.to_bytes()).unwrap_or_default();
+                    pages.task(pb::Assignment { named_after, ..assignment(task, desired) }, template);
                 }
             }
         }
@@ -182,6 +183,7 @@ fn assignment(task: &Task, desired: DesiredState) -> pb::Assignment {
         slot,
         desired: pb::DesiredState::from(desired).into(),
         generation: task.meta.version,
+        named_after: Vec::new(),
     }
 }
 

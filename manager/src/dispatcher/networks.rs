@@ -162,6 +162,7 @@ fn endpoint(state: &State, network: ObjectId, id: TaskId) -> pb::NetworkEndpoint
         stopping: task.desired > DesiredState::Running,
         hostname: if hostname_is_service_name { String::new() } else { hostname },
         hostname_is_service_name,
+        named_after: state.task_named_after(task).map(|first| first.to_bytes()).unwrap_or_default(),
         ..ended
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use skep_proto::convert::ConvertError;
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
-use skep_proto::model::{Moment, NodeId, Slot};
+use skep_proto::model::{Moment, NodeId, Slot, TaskId};
 use skep_proto::pb;
 
 use super::state::State;
@@ -54,6 +54,8 @@ pub struct DataClaim {
     pub partners: Vec<String>,
     /// A hash that version 0.3 has stored. It only counts when `apply` compares two claims.
     pub stack_shape: u64,
+    /// The task whose hostname the slot keeps, once a node has reported it.
+    pub named_after: Option<TaskId>,
 }
 
 /// What a claim means to its slot. The stored fields can say several of these; the first one counts.
@@ -293,6 +295,7 @@ impl From<&DataClaim> for pb::DataClaim {
             rival: claim.rival.clone(),
             abandoned_turn: claim.abandoned_turn,
             partners: claim.partners.clone(),
+            named_after: claim.named_after.map(|task| task.to_bytes()).unwrap_or_default(),
             stack_shape: claim.stack_shape,
         }
     }
@@ -323,6 +326,7 @@ impl TryFrom<pb::DataClaim> for DataClaim {
             rival: claim.rival,
             abandoned_turn: claim.abandoned_turn,
             partners: claim.partners,
+            named_after: TaskId::from_bytes(&claim.named_after).ok(),
             stack_shape: claim.stack_shape,
         })
     }

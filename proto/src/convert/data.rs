@@ -36,8 +36,10 @@ impl From<pb::DataMarks> for DataMarks {
     fn from(part: pb::DataMarks) -> Self {
         let sources = part.sources.into_iter().map(|(source, mark)| (source, mark.into())).collect();
         let kept_for = part.kept_for.iter().filter_map(|id| id.parse().ok()).collect();
+        let named_after = part.named_after.into_iter().filter_map(|(replica, id)| Some((replica, id.parse().ok()?)));
         Self {
             sources,
+            named_after: named_after.collect(),
             deleted: part.deleted.into_iter().filter_map(DataId::new).collect(),
             kept_for,
             hands_over: part.hands_over,
@@ -54,6 +56,7 @@ impl From<&DataMarks> for pb::DataMarks {
         let kept_for = part.kept_for.iter().map(ToString::to_string).collect();
         Self {
             sources,
+            named_after: part.named_after.iter().map(|(replica, id)| (replica.clone(), id.to_string())).collect(),
             deleted: part.deleted.iter().map(|id| id.get()).collect(),
             kept_for,
             hands_over: part.hands_over,

@@ -107,6 +107,8 @@ impl NodeData {
                 fits(image_bytes, source)
             });
         }
+        let mut replica_bytes = 0;
+        self.marks.named_after.retain(|replica, _| fits(&mut replica_bytes, replica));
         self.marks.deleted.drain(..self.marks.deleted.len().saturating_sub(DELETED_MAX));
         self.marks.kept_for = self.marks.kept_for.iter().copied().take(bytes_max / 64).collect();
         self.marks.given_up = std::mem::take(&mut self.marks.given_up).into_iter().take(DELETED_MAX).collect();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 
-use super::id::ServiceId;
+use super::id::{ServiceId, TaskId};
 use crate::pb;
 pub use crate::pb::DataContent;
 
@@ -55,6 +55,14 @@ pub struct DataMarks {
     pub owners: BTreeMap<String, pb::DirectoryOwner>,
     /// `None` if the node can report the end of a task before the first file of its copy.
     pub first_writes: Option<Box<pb::FirstWrites>>,
+    /// For each replica with data, by its [`replica_key`], the task whose hostname it keeps.
+    pub named_after: BTreeMap<String, TaskId>,
+}
+
+/// Returns the name of a replica on its node. `slot` is 0 in a global service.
+#[must_use]
+pub fn replica_key(service: &str, slot: u32) -> String {
+    format!("{}.{slot}", service.to_ascii_lowercase())
 }
 
 /// Returns whether the managers give this reason for a task that waits for its data. Each such

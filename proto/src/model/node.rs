@@ -171,6 +171,7 @@ impl NodeDescription {
     pub fn limit_to(&mut self, level: FeatureLevel) {
         if level < FeatureLevel::NEWEST {
             self.public_addresses = None;
+            self.data.marks.named_after.clear();
         }
     }
 

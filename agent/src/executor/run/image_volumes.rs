@@ -368,7 +368,7 @@ impl RuntimeExecutor {
     }
 
     /// Returns the path of each anonymous volume of a task, in the engine's order, if the image declares it.
-    fn anonymous_paths(&self, order: &TaskOrder) -> Vec<Option<String>> {
+    pub(super) fn anonymous_paths(&self, order: &TaskOrder) -> Vec<Option<String>> {
         let container = &order.template.spec.container;
         let is_pinned =
             !container.image_digest.is_empty() && self.runtime.images().get(&container.image_digest).is_ok();

@@ -131,6 +131,7 @@ impl RuntimeExecutor {
             slot: message.slot,
             node: NodeId::from_bytes(&message.node)?,
             template: Arc::new(message.template.unwrap_or_default().try_into()?),
+            named_after: None,
         };
         let resources = self.resources_of(order.task);
         self.fetch_image(&order).await?;

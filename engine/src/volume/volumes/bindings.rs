@@ -56,6 +56,8 @@ pub struct DataBindings {
     pub stale: Vec<NonZeroU64>,
     /// The id of the last committed move of each volume whose copy was on a missing disk.
     pub missed_moves: BTreeMap<String, String>,
+    /// For each replica that may have data here, the id of the task whose hostname it has had last.
+    pub named_after: BTreeMap<String, String>,
 }
 
 /// The way in which a user removes a volume.

@@ -159,6 +159,7 @@ fn kept_claims(state: &State, node: &Node, kept: &KeptVolumes) -> Vec<DataClaim>
             abandoned_turn: 0,
             partners: Vec::new(),
             stack_shape: 0,
+            named_after: None,
         });
     }
     claims.retain(DataClaim::is_filled);

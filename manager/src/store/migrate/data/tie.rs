@@ -287,6 +287,7 @@ impl<'a> EarlierView<'a> {
             abandoned_turn: 0,
             partners: Vec::new(),
             stack_shape: 0,
+            named_after: None,
         }
     }
 }
