@@ -10,7 +10,7 @@ use super::host_setup::{base_layer, step_base_layer};
 use super::runtime::Runtime;
 use crate::container::{ContainerId, ContainerSpec, MountSource, NamespaceMode, OptionError, SecurityModules};
 use crate::rootfs::OverlayDirs;
-use crate::security::apparmor::{DEFAULT_PROFILE, INIT_PROFILE};
+use crate::security::apparmor::DEFAULT_PROFILE;
 use crate::security::modules::{SelinuxSupport, relabel};
 use crate::security::selinux::{self, SelinuxLabels};
 
@@ -53,13 +53,20 @@ impl Runtime {
             "" if spec.privileged => return Ok(None),
             "" | DEFAULT_PROFILE | "docker-default" if self.security.ensure_default_profiles() => {
                 let has_init = spec.init && spec.namespaces.pid == NamespaceMode::Own;
-                return Ok(Some(if has_init { INIT_PROFILE } else { DEFAULT_PROFILE }.to_owned()));
+                let names = &self.security.profiles;
+                return Ok(Some(if has_init { names.init.clone() } else { names.default.clone() }));
             }
             "" => return Ok(None),
             "docker-default" if !self.security.has_apparmor => return Ok(None),
             // The kernel would cut off a name that is too long or contains a control character.
             _ if name.len() > 255 || name.contains(char::is_control) => "a name has at most 255 printable characters",
-            _ if self.security.has_apparmor => return Ok(Some(name.clone())),
+            _ if self.security.has_apparmor => {
+                // A user's profile needs the setup profile too.
+                if self.security.profiles.setup.is_some() {
+                    self.security.ensure_default_profiles();
+                }
+                return Ok(Some(name.clone()));
+            }
             _ => "AppArmor is not enabled in the kernel of this machine; enable it, or remove the option",
         };
         Err(OptionError::AppArmor { name: name.clone(), reason })

@@ -80,6 +80,7 @@ impl Environment {
             no_new_privileges: spec.no_new_privileges,
             filter: filter(spec, capabilities)?,
             allows_socketcall: crate::security::socketcall::is_allowed(confinement.apparmor.as_deref()),
+            setup_profile: confinement.apparmor.as_ref().and(runtime.security.profiles.setup.clone()),
             apparmor: confinement.apparmor,
             process_label: confinement.selinux.as_ref().map(|labels| labels.process.clone()),
             limits: limits(spec)?,

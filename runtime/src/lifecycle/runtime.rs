@@ -107,7 +107,19 @@ impl Runtime {
     }
 
     fn open_with(backend: Backend, config: RuntimeConfig, keeper: Option<Keeper>) -> Result<Arc<Self>, RuntimeError> {
-        let hierarchies = cgroup::mounted()?;
+        let security = SecurityModules::detect(Path::new("/"));
+        security.replace_loaded_profiles();
+        Self::open_on(backend, config, keeper, cgroup::mounted()?, security)
+    }
+
+    /// Opens a runtime that uses these cgroups and security modules.
+    pub(super) fn open_on(
+        backend: Backend,
+        config: RuntimeConfig,
+        keeper: Option<Keeper>,
+        hierarchies: Vec<Hierarchy>,
+        security: SecurityModules,
+    ) -> Result<Arc<Self>, RuntimeError> {
         let boot = Path::new("/proc/sys/kernel/random/boot_id");
         let boot_id = fs::read_to_string(boot).map_err(create::file_error("read", boot))?.trim().to_owned();
         let fork_server = ForkServer::new(config.shim_command.clone(), open_shim_program(&config));
@@ -125,7 +137,7 @@ impl Runtime {
             prepared: Mutex::default(),
             id_ranges: super::id_ranges::IdRanges::default(),
             device_program: OnceLock::new(),
-            security: SecurityModules::detect(Path::new("/")),
+            security,
             fork_server,
             creations: Throttle::per_processor(),
             discarded: AtomicU64::new(0),

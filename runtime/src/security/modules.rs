@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rustix::fs::{CWD, Dir, FileType, Mode, OFlags, ResolveFlags, XattrFlags, fstat, getxattr, openat2, setxattr};
 use rustix::io::Errno;
 
-use super::apparmor;
+use super::apparmor::{ProfileNames, STACKING_PARAMETER};
 use super::selinux::{self, SelinuxPolicy};
 use crate::files::file::magic_path;
 
@@ -47,6 +47,7 @@ pub(crate) struct SecurityModules {
     /// The prefix for all paths. It is `/`, except in tests.
     root: PathBuf,
     pub(crate) has_apparmor: bool,
+    pub(crate) profiles: ProfileNames,
     pub(crate) selinux: SelinuxSupport,
     /// The reason why the default AppArmor profiles could not be loaded. The daemon does not try
     /// again, because each attempt would delay the start of a container.
@@ -56,8 +57,30 @@ pub(crate) struct SecurityModules {
 impl SecurityModules {
     /// Reads the settings of the machine, and changes nothing.
     pub(crate) fn detect(root: &Path) -> Self {
-        let has_apparmor = read(root, "sys/module/apparmor/parameters/enabled").starts_with('Y');
-        Self { root: root.to_owned(), has_apparmor, selinux: detect_selinux(root), load_failure: Mutex::default() }
+        Self::with_prefix(root, "skep")
+    }
+
+    /// Like [`Self::detect`], with another beginning for the names of the AppArmor profiles.
+    pub(crate) fn with_prefix(root: &Path, prefix: &str) -> Self {
+        Self {
+            root: root.to_owned(),
+            has_apparmor: read(root, "sys/module/apparmor/parameters/enabled").starts_with('Y'),
+            profiles: ProfileNames::new(prefix, root.join(STACKING_PARAMETER).exists()),
+            selinux: detect_selinux(root),
+            load_failure: Mutex::default(),
+        }
+    }
+
+    /// Replaces the default AppArmor profiles if they are loaded, because they may be from another
+    /// version. Running containers get the new rules at once.
+    pub(crate) fn replace_loaded_profiles(&self) {
+        if self.has_apparmor
+            && self.has_default_profiles()
+            && let Err(error) = self.load_default_profiles()
+        {
+            tracing::warn!(%error, "the loaded AppArmor profiles cannot be replaced, so they stay in use");
+            *self.load_failure.lock() = Some(no_profile(&error.to_string()));
+        }
     }
 
     /// Returns whether containers can use the default AppArmor profiles. Loads the profiles if they
@@ -67,22 +90,34 @@ impl SecurityModules {
             return false;
         }
         // The first check needs no lock, so containers that start together do not wait for each other.
-        if self.has_default_profiles() {
+        if self.profiles.are_all_in(&self.loaded_profiles()) {
             return true;
         }
         let mut failure = self.load_failure.lock();
-        if self.has_default_profiles() {
+        if self.profiles.are_all_in(&self.loaded_profiles()) {
             return true;
         }
         if failure.is_none() {
             *failure = self.load_default_profiles().err().map(|error| no_profile(&error.to_string()));
             failure.iter().for_each(|warning| tracing::warn!("{warning}"));
         }
-        failure.is_none()
+        failure.is_none() || self.has_default_profiles()
+    }
+
+    /// Removes the default AppArmor profiles from the kernel. No container may use them any more.
+    pub(crate) fn unload_profiles(&self) {
+        for name in self.profiles.all() {
+            // The write fails without AppArmor, and if the profile was never loaded.
+            let _ = fs::write(self.root.join("sys/kernel/security/apparmor/.remove"), name);
+        }
     }
 
     fn has_default_profiles(&self) -> bool {
-        apparmor::has_default_profiles(&read(&self.root, "sys/kernel/security/apparmor/profiles"))
+        self.profiles.are_usable_in(&self.loaded_profiles())
+    }
+
+    fn loaded_profiles(&self) -> String {
+        read(&self.root, "sys/kernel/security/apparmor/profiles")
     }
 
     fn parser(&self) -> Option<PathBuf> {
@@ -98,7 +133,7 @@ impl SecurityModules {
         let mut parser = command.spawn()?;
         // The write cannot block, because the profiles fit into the pipe. Ignore write errors: if
         // the parser exits early, its own error message is more useful.
-        let _ = parser.stdin.take().map(|mut input| input.write_all(apparmor::default_profiles().as_bytes()));
+        let _ = parser.stdin.take().map(|mut input| input.write_all(self.profiles.profiles().as_bytes()));
         let output = parser.wait_with_output()?;
         if output.status.success() {
             return Ok(());

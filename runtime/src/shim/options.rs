@@ -37,6 +37,9 @@ pub struct ShimOptions {
     /// The AppArmor profile of the program and of exec programs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub apparmor: Option<String>,
+    /// The AppArmor profile from which these programs change to theirs, if the kernel would stack it otherwise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub setup_profile: Option<String>,
     /// The SELinux label of the program and of exec programs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub process_label: Option<String>,

@@ -2,7 +2,7 @@
 //! call filter.
 
 use std::borrow::Cow;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd, IntoRawFd, OwnedFd};
 use std::path::Path;
@@ -20,6 +20,7 @@ use super::user_namespace;
 use crate::cgroup;
 use crate::container::MountSource;
 use crate::rootfs::sys::{MountSources, attach_tree, make_private, map_sources};
+use crate::security::apparmor::STACKING_PARAMETER;
 use crate::security::seccomp::FilterInstruction;
 use crate::security::{self, CapabilitySet, ProcessLimit, UserIds};
 use crate::shim::options::{FilterChoice, SharedNamespace, ShimOptions};
@@ -178,6 +179,9 @@ pub(super) fn choose_profile(options: &ShimOptions) -> io::Result<()> {
         request.write_all(label.as_bytes()).map_err(refused)?;
     }
     let Some(name) = &options.apparmor else { return Ok(()) };
+    if let Some(setup) = &options.setup_profile {
+        avoid_stacking(setup)?;
+    }
     let mut request = File::options().write(true).open("/proc/self/attr/apparmor/exec")?;
     request.write_all(format!("exec {name}").as_bytes()).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => {
@@ -185,6 +189,21 @@ pub(super) fn choose_profile(options: &ShimOptions) -> io::Result<()> {
         }
         _ => error,
     })
+}
+
+/// Enters the setup profile, if the kernel would stack the container's profile on `unconfined`. The
+/// kernel parameter is read each time, because it can change while a container runs.
+fn avoid_stacking(setup: &str) -> io::Result<()> {
+    const CURRENT: &str = "/proc/self/attr/apparmor/current";
+    let has = |path: &Path, value: &str| fs::read_to_string(path).is_ok_and(|text| text.trim_end() == value);
+    if !(has(&Path::new("/").join(STACKING_PARAMETER), "1") && has(Path::new(CURRENT), "unconfined")) {
+        return Ok(());
+    }
+    match File::options().write(true).open(CURRENT)?.write_all(format!("changeprofile {setup}").as_bytes()) {
+        // The machine lacks `apparmor_parser`. A stacked profile still protects it.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
 }
 
 /// Returns the system call filter of the container, or `None` if it has none.
