@@ -1,5 +1,6 @@
 //! Examines whether this machine can run a node. It needs no running daemon, and changes nothing
-//! except that the kernel loads the modules that a daemon would use.
+//! except that the kernel loads the modules that a daemon would use. It starts one container, which
+//! leaves nothing behind.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -15,11 +16,12 @@ use skep_network::mesh::KernelFeatures;
 use skep_proto::chain::chain;
 use skep_proto::model::route::PEER_PORT;
 use skep_runtime::cgroup::{self, DeviceProgram, Hierarchy, Version};
-use skep_runtime::{features, kernel};
+use skep_runtime::lifecycle::{TrialError, run_trial};
+use skep_runtime::{RuntimeError, features, kernel};
 
 use crate::address::{self, PORT_DEFAULT};
 use crate::options::DaemonOptions;
-use crate::{config, data_dir, machine_network};
+use crate::{SHIM_WORD, config, data_dir, machine_network};
 
 /// Filesystems that cannot hold the writable layers of containers.
 const NO_LAYERS: [(FsType, &str); 4] = [
@@ -67,6 +69,8 @@ pub fn examine(file: Option<&Path>) -> anyhow::Result<Vec<MachineCheck>> {
     }
     let options = config::load(file).map_err(anyhow::Error::from).and_then(|found| found.check().map(|()| found));
     let mut all = vec![("kernel", kernel_problems()), ("cgroups", cgroup_problems()), ("network", network_problems())];
+    // A further error with the same cause would only hide the cure.
+    let can_start = all.iter().flat_map(|(_, problems)| problems).all(|problem| problem.severity != Severity::Error);
     match options {
         Ok(options) => all.extend([
             ("configuration", Vec::new()),
@@ -78,7 +82,30 @@ pub fn examine(file: Option<&Path>) -> anyhow::Result<Vec<MachineCheck>> {
         ]),
         Err(cause) => all.push(("configuration", vec![error(format!("failed to {cause:#}"))])),
     }
+    if can_start {
+        all.push(("container", Vec::from_iter(run_trial(SHIM_WORD).err().map(|failure| judge_trial(&failure)))));
+    }
     Ok(all.into_iter().map(|(subject, problems)| MachineCheck { subject, problems }).collect())
+}
+
+/// Returns an error only if the containers of a daemon would fail too.
+fn judge_trial(failure: &TrialError) -> MachineProblem {
+    let cause = chain(failure);
+    match failure {
+        TrialError::Signal | TrialError::Proc => error(format!(
+            "failed to {cause}, so databases and other programs would hang; correct the rule of AppArmor or SELinux \
+             that the kernel's audit log names as denied"
+        )),
+        // The daemon has another cgroup, and its containers have other programs.
+        TrialError::Prepare(_)
+        | TrialError::Start(RuntimeError::Cgroup(_) | RuntimeError::Execute { .. })
+        | TrialError::Exit { .. }
+        | TrialError::Remove(_)
+        | TrialError::Timeout => warning(format!("failed to {cause}; the containers of the daemon may still work")),
+        TrialError::Start(_) => error(format!(
+            "failed to {cause}; run Skep with all rights of root, outside of containers and other sandboxes"
+        )),
+    }
 }
 
 fn confinement_problems(data_dir: &Path) -> Vec<MachineProblem> {
@@ -280,6 +307,22 @@ mod tests {
         ];
         for (features, severity, words) in cases {
             assert!(is_only(&judge_network(features), severity, words), "{features:?}");
+        }
+    }
+
+    #[test]
+    fn failed_trial_is_an_error_only_if_the_machine_is_at_fault() {
+        let id = skep_runtime::ContainerId::new("check").unwrap();
+        let execute = RuntimeError::Execute { id: id.clone(), reason: "no loader".into(), code: 126 };
+        for (failure, severity, words) in [
+            (TrialError::Signal, Severity::Error, "failed to send a signal"),
+            (TrialError::Proc, Severity::Error, "/proc/PID/exe"),
+            (RuntimeError::Spawn { id, source: io::Error::other("no fork") }.into(), Severity::Error, "no fork"),
+            (execute.into(), Severity::Warning, "no loader"),
+            (io::Error::other("no tmpfs").into(), Severity::Warning, "no tmpfs"),
+            (TrialError::Timeout, Severity::Warning, "within a minute"),
+        ] {
+            assert!(is_only(&[judge_trial(&failure)], severity, words), "{failure:?}");
         }
     }
 

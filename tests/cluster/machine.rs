@@ -6,7 +6,7 @@ use nix::libc;
 use skep_runtime::security::seccomp::FilterInstruction;
 use skep_runtime::security::sys::load_filter;
 
-use crate::support::{SKEP, TestNetwork, can_run, wait_for_value};
+use crate::support::{CommandResult, SKEP, TestNetwork, can_run, wait_for_value};
 
 /// Runs a command to which the kernel seems to lack one system call.
 fn without_call(network: &TestNetwork, call: libc::c_long, command: &[&str]) -> Output {
@@ -84,4 +84,30 @@ fn check_names_the_problems_of_the_machine() {
     assert!(code == Some(0) && lines.contains("configuration ok") && !lines.contains(" error "), "{lines}");
     let (code, lines) = check("hostname: a\nmtus: 1400");
     assert!(code == Some(1) && lines.contains("daemon.yaml, line 2: the key \"mtus\" is unknown"), "{lines}");
+}
+
+#[test]
+fn check_starts_a_container_and_leaves_nothing_behind() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let check = [SKEP, "system", "check", "--config", "/dev/null", "-f", "{{.Check}} {{.Status}} {{.Problem}}"];
+    // The check names its cgroup after its process.
+    let output = network.run(&[&["sh", "-c", "echo $$; exec \"$@\"", "-"], &check[..]].concat());
+    let said = CommandResult::of(output).ok();
+    assert!(said.contains("container ok"), "{said}");
+    let name = format!("skep-check-{}", said.lines().next().unwrap());
+    let root = std::path::Path::new("/sys/fs/cgroup");
+    let mut trees = root.read_dir().unwrap().map(|tree| tree.unwrap().path()).chain([root.to_owned()]);
+    assert_eq!(trees.find(|tree| tree.join(&name).exists()), None);
+
+    for (call, sentence) in [
+        (libc::SYS_pivot_root, "container error failed to start a test container"),
+        (libc::SYS_kill, "container error failed to send a signal"),
+    ] {
+        let output = without_call(&network, call, &check);
+        assert!(String::from_utf8_lossy(&output.stdout).contains(sentence), "{output:?}");
+        assert_eq!(output.status.code(), Some(1));
+    }
 }

@@ -23,6 +23,7 @@
 //!   the user ids of confined containers.
 //! - `steps.rs` contains functions for callers that stop and remove a container step by step.
 //!   `halt.rs` stops all containers without a daemon.
+//! - `trial.rs` runs one container without a daemon, to examine the machine.
 //! - `log_stream.rs` sends the log of a container to a reader. `log_config.rs` checks the options
 //!   for this log. `kept_logs.rs` keeps it after a reboot.
 
@@ -58,6 +59,7 @@ pub(crate) mod steps;
 pub(crate) mod streams;
 pub(crate) mod sys;
 pub(crate) mod throttle;
+mod trial;
 pub(crate) mod usage;
 pub(crate) mod watch;
 
@@ -67,5 +69,6 @@ pub use hold::{Hold, HoldError};
 pub use log_stream::read_logs;
 pub use runtime::Runtime;
 pub use throttle::Throttle;
+pub use trial::{TrialError, run_trial};
 
 pub use crate::shim::state::HALTED;

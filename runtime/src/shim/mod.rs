@@ -82,6 +82,7 @@ pub mod options;
 mod output;
 mod process;
 pub mod protocol;
+pub(crate) mod signal_test;
 mod special_options;
 pub mod stages;
 pub(crate) mod state;

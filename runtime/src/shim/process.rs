@@ -39,6 +39,9 @@ pub fn main(args: &[OsString]) -> ExitCode {
     {
         sys::reaper::run(program);
     }
+    if args == [super::signal_test::WORD] {
+        return super::signal_test::main();
+    }
     let ([], Ok(requests)) = (args, fork_server::open()) else { return ExitCode::from(2) };
     let Some((request, defaults)) = fork_server::serve(requests) else { return ExitCode::SUCCESS };
     let code = run_shim(request, defaults);
