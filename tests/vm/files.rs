@@ -52,7 +52,12 @@ impl VmFiles {
     /// Finds the files. If a file is missing, prints SKIP with the file name, or panics if
     /// `SKEP_REQUIRE_ALL` is set.
     pub(crate) fn find() -> Option<Self> {
-        Self::try_find().inspect_err(|missing| skip(missing)).ok()
+        Self::try_find("kernel").inspect_err(|missing| skip(missing)).ok()
+    }
+
+    /// Like [`Self::find`], with a kernel that can stack AppArmor profiles on `unconfined`.
+    pub(crate) fn find_stacking() -> Option<Self> {
+        Self::try_find("stacking").inspect_err(|missing| skip(&format!("{missing}, and {REMEDY}-stacking"))).ok()
     }
 
     /// Finds the files of an arm64 machine with this kernel. Missing files are reported as in
@@ -76,10 +81,10 @@ impl VmFiles {
         Some(copy)
     }
 
-    fn try_find() -> Result<Self, String> {
+    fn try_find(kernel: &str) -> Result<Self, String> {
         let busybox = ["/usr/bin/busybox", "/bin/busybox"].map(PathBuf::from).into_iter().find(|path| path.exists());
         let busybox = busybox.ok_or("busybox: install busybox-static")?;
-        Self::in_dir(&target().join("vm"), "kernel", busybox, &AMD64).map_err(|missing| format!("{missing}: {REMEDY}"))
+        Self::in_dir(&target().join("vm"), kernel, busybox, &AMD64).map_err(|missing| format!("{missing}: {REMEDY}"))
     }
 
     fn in_dir(dir: &Path, kernel: &str, busybox: PathBuf, board: &'static Board) -> Result<Self, &'static str> {

@@ -143,3 +143,12 @@ fn real_programs_run_confined() {
     let guest = Guest { name: "confined", programs: &[("skep", &*skep)], script, disk: Some(&disk) };
     assert_all_passed(&machine::run(&files, &guest));
 }
+
+#[test]
+#[ignore = "takes minutes; `tests/run --all` runs it"]
+fn processes_reach_each_other_where_apparmor_stacks_profiles() {
+    let Some(files) = VmFiles::find_stacking() else { return };
+    let (skep, script) = (files::skep(), concat!(include_str!("guest/lib"), include_str!("guest/stacking")));
+    let guest = Guest { name: "stacking", programs: &[("skep", &*skep)], script, disk: None };
+    assert_all_passed(&machine::run(&files, &guest));
+}
