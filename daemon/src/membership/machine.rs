@@ -88,7 +88,7 @@ impl Machine {
     pub(super) async fn description(&self) -> anyhow::Result<NodeDescription> {
         let mut found = self.executor(None).describe().await?;
         // The swarm may be in an upgrade. The first session sends the rest.
-        found.limit_to(skep_proto::model::FeatureLevel::LAST_RELEASE);
+        found.limit_to(FeatureLevel::LAST_RELEASE);
         let MembershipConfig { hostname, labels, .. } = &self.config;
         Ok(NodeDescription {
             hostname: hostname.clone(),

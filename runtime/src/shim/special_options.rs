@@ -115,7 +115,7 @@ impl OpenedMounts {
         let mut sources = MountSources::open_shared(&options.root.mounts)?;
         make_private()?;
         if let Some((ids, user)) = options.ids.as_ref().zip(user) {
-            let files = config.files_dir.as_deref().filter(|dir| std::fs::create_dir_all(dir).is_ok());
+            let files = config.files_dir.as_deref().filter(|dir| fs::create_dir_all(dir).is_ok());
             map_sources(&mut sources, (&options.root.mounts, &ids.shifted), (&config.overlay, files), user.as_fd())?;
         }
         sources.open_private(&options.root.mounts, &config.overlay.target)?;
