@@ -7,11 +7,11 @@ use crate::data_identity::skep;
 use crate::support::swarm::Swarm;
 use crate::support::{Machine, SOON, busybox_tar, can_run, wait_for, wait_for_value};
 
-/// Like RabbitMQ, the services with data have a folder for each hostname. The image `store` has the `VOLUME` /data.
+/// Like RabbitMQ, the services with data have a file for each hostname. The image `store` has the `VOLUME` /data.
 const STACK: &str = "
 x-deploy: &deploy {update_config: {monitor: 1ms}, rollback_config: {monitor: 1ms}, restart_policy: {delay: 1ms}}
 x-box: &box
-  {image: box, command: [sh, -c, 'mkdir -p /data/$$(hostname); exec sleep 1d'], init: true, deploy: *deploy}
+  {image: box, command: [sh, -c, 'echo row >>/data/$$(hostname); exec sleep 1d'], init: true, deploy: *deploy}
 services:
   mq: {<<: *box, volumes: ['mq:/data']}
   anonymous: {<<: *box, image: store}
@@ -39,7 +39,7 @@ pub(crate) fn deploy(manager: &Machine) {
 /// Returns the hostname of a replica, once it runs. The name must resolve in its container.
 pub(crate) fn hostname(manager: &Machine, replica: &str) -> String {
     wait_for(&format!("the hostname of {replica}"), SOON, || {
-        let said = manager.skep(&["exec", replica, "sh", "-c", "grep -qw $(hostname) /etc/hosts && hostname"]);
+        let said = manager.skep(&["exec", replica, "sh", "-c", "busybox grep -qw $(hostname) /etc/hosts && hostname"]);
         (said.code == 0).then(|| said.out.trim().to_owned())
     })
 }
@@ -75,7 +75,7 @@ fn replica_with_data_keeps_its_hostname() {
         skep(manager, command).ok();
         assert_eq!(hostname(manager, "a_mq.1"), first[0], "{command}");
     }
-    let lookup = format!("exec a_web.1 nslookup -type=a {}", first[0]);
+    let lookup = format!("exec a_web.1 busybox nslookup -type=a {}", first[0]);
     wait_for_value("the kept name in DNS", true, || skep(manager, &lookup).out.contains("Name:"));
     manager.lose_power();
     manager.start();
@@ -97,5 +97,5 @@ fn replica_with_data_keeps_its_hostname() {
     worker.lose_power();
     wait_for("the recovery", SOON, || skep(manager, "node recover m2").ok_unless(&["it is not down"]));
     assert_eq!(hostname(manager, "a_mq.1"), first[0], "recovery");
-    assert_eq!(skep(manager, "exec a_mq.1 ls /data").ok().trim(), first[0]);
+    assert_eq!(skep(manager, "exec a_mq.1 busybox ls /data").ok().trim(), first[0]);
 }

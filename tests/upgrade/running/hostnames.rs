@@ -3,7 +3,7 @@
 use skep_manager::feature::NEWEST;
 
 use super::build_last_release;
-use crate::data_identity::skep;
+use crate::data_identity::{expect_bound, skep};
 use crate::feature_levels::feature_level;
 use crate::hostnames::{deploy, import_images, kept_hostnames, move_mq};
 use crate::support::swarm::Swarm;
@@ -19,6 +19,7 @@ fn old_swarm(home: usize) -> Swarm {
     swarm.machines.iter().for_each(import_images);
     skep(manager, &format!("node update --availability pause {other}")).ok();
     deploy(manager);
+    expect_bound(&swarm.machines[home], "a_anonymous");
     swarm
 }
 
