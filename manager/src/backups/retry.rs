@@ -18,7 +18,7 @@ use crate::store::State;
 /// Delay after the first failure. It grows fourfold, up to the period that the cost of the attempt allows.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 
-/// The longest delay after an attempt that has not used up its pause.
+/// The longest delay after a failure that has nothing to do with the pause.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 
 /// After this many failures in a row, their cause is not a passing one.
@@ -62,14 +62,16 @@ pub(super) fn is_due(status: &pb::RepositoryStatus, policy: &BackupPolicy, now: 
     }
     let scheduled = policy.next_after(tried_at);
     let affordable = automatic::period(status).min(RETRY_DELAY_MAX);
+    let growth = 4_u32.pow(status.failures.saturating_sub(1).min(5));
     let due_at = match LastAttempt::of(status, policy) {
         LastAttempt::Overran if status.failures >= FAILURES_LASTING => scheduled.max(tried_at + OVERRUN_DELAY),
         LastAttempt::Succeeded | LastAttempt::Overran => scheduled,
-        LastAttempt::Declined => tried_at + affordable,
-        LastAttempt::Failed => {
-            let backoff = RETRY_DELAY * 4_u32.pow((status.failures - 1).min(4));
-            scheduled.min(tried_at + backoff.min(affordable))
+        LastAttempt::Declined => {
+            // Each attempt uploads changes that no snapshot keeps.
+            let retry_at = tried_at + (affordable * growth).min(OVERRUN_DELAY);
+            if policy.schedule.is_some() { retry_at.max(scheduled) } else { retry_at }
         }
+        LastAttempt::Failed => scheduled.min(tried_at + (RETRY_DELAY * growth).min(affordable)),
     };
     due_at <= now
 }

@@ -30,13 +30,13 @@ fn fail(world: &mut World, job: pb::BackupJob, cost: AttemptCost) {
 
 /// Waits for the next job, and returns it with the seconds of the wait.
 fn next_job(world: &mut World) -> (pb::BackupJob, u32) {
-    for seconds in (0..=3_600).step_by(15) {
+    for seconds in (0..=6 * 3_600).step_by(15) {
         if let Some(job) = lead(world).pop() {
             return (job, seconds);
         }
         world.wait(SECOND * 15);
     }
-    panic!("no job is due within an hour");
+    panic!("no job is due within six hours");
 }
 
 fn status(world: &World) -> pb::RepositoryStatus {
@@ -58,9 +58,6 @@ fn delay_after_a_failure_follows_from_its_cost() {
         ("schedule=@yearly", free, [15, 60, 240, 300, 300]),
         ("schedule=@yearly", AttemptCost { reading_s: 600, ..free }, [15, 60, 240, 960, 3_600]),
         ("schedule=@yearly", AttemptCost { pause_ms: 5_000, ..free }, [15, 60, 240, 960, 1_500]),
-        ("schedule=@yearly", DECLINED, [1_200; 5]),
-        ("schedule=@every 1m", DECLINED, [1_200; 5]),
-        ("schedule=@every 1m", AttemptCost { reading_s: 1, ..DECLINED }, [300; 5]),
         ("schedule=@yearly; max_pause=27s", DECLINED, [15, 60, 240, 960, 1_200]),
     ] {
         let mut world = database(policy);
@@ -73,6 +70,26 @@ fn delay_after_a_failure_follows_from_its_cost() {
             job = next;
         }
         assert_eq!(delays, expected, "{policy} {cost:?}");
+    }
+}
+
+#[test]
+fn declined_snapshot_is_tried_ever_more_rarely_and_never_before_a_written_schedule() {
+    const DAY: u64 = 86_400;
+    let tried_at = Moment(1_000 * DAY * 1_000);
+    for (settings, work_ms, expected) in [
+        ("", 1_000, [300, 1_200, 4_800, 19_200, 76_800, DAY]),
+        ("", 40_000, [1_200, 4_800, 19_200, 76_800, DAY, DAY]),
+        ("schedule=@daily", 1_000, [DAY; 6]),
+    ] {
+        let world = database(settings);
+        let policy = coverage::covered(&world.state).values().next().unwrap().policy.clone();
+        for (failures, seconds) in (1..).zip(expected) {
+            let declined = pb::RepositoryStatus { needed_pause_ms: 13_400, tried_at: tried_at.0, ..Default::default() };
+            let status = pb::RepositoryStatus { failures, work_ms, ..declined };
+            let is_due = |seconds| retry::is_due(&status, &policy, tried_at + Duration::from_secs(seconds));
+            assert_eq!([seconds - 1, seconds].map(is_due), [false, true], "{settings}: failure {failures}");
+        }
     }
 }
 
