@@ -260,7 +260,10 @@ impl RouteRequests {
 
     /// Returns whether a stage that began at `since` should wait for more requests. It never does so without a failure.
     pub(super) fn is_in_doubt(&self, since: Moment, now: Moment) -> bool {
-        if self.paths.values().any(|path| path.is_in_doubt(since, now)) {
+        // A busy site has so many paths that stray failures would hold its release one after the other.
+        let is_quiet = self.sum(|path| path.certain).requests < ANSWERS_WANTED;
+        let mut telling = self.paths.values().filter(|path| is_quiet || path.new_failures() > 1);
+        if telling.any(|path| path.is_in_doubt(since, now)) && now < since + BREAKDOWN_TIME_MAX + DOUBT_TIME_MAX {
             return true;
         }
         let suspicion = self.suspicion(|path| path.new).or_else(|| self.suspicion(|path| path.certain));
