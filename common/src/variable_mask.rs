@@ -39,6 +39,8 @@ const SWITCHES: [&str; 8] = ["true", "false", "yes", "no", "on", "off", "none", 
 /// Hides the values of some variables.
 #[derive(Default)]
 pub struct VariableMask {
+    /// Text that the readers of the messages know, in lowercase.
+    public: String,
     values: Vec<HiddenValue>,
     /// For the first letters of each possible part: the position of its value, and its position in that value.
     starts: HashMap<[char; PART_MIN], Vec<(usize, usize)>>,
@@ -51,6 +53,13 @@ impl fmt::Debug for VariableMask {
 }
 
 impl VariableMask {
+    /// Returns an empty mask for readers who know these names. It leaves plain values that are part of them. Otherwise,
+    /// `shop_${PASSWORD}` would make advice useless, and tell the password to those who know the name of the service.
+    #[must_use]
+    pub fn beside(names: &str) -> Self {
+        Self { public: names.to_lowercase(), ..Self::default() }
+    }
+
     /// Adds a variable, and the passwords in its URLs and connection strings.
     pub fn add(&mut self, name: &str, value: &str) {
         let is_secret = is_secret_name(name) && !value.starts_with("/run/secrets/");
@@ -65,7 +74,8 @@ impl VariableMask {
     fn add_value(&mut self, name: &str, text: &str, is_secret: bool) {
         let is_switch = SWITCHES.iter().any(|word| word.eq_ignore_ascii_case(text))
             || (text.len() < PART_MIN && text.bytes().all(|byte| byte.is_ascii_digit()));
-        if is_switch || (!is_secret && is_harmless(text)) {
+        let is_public = !has_random_word(text) && self.public.contains(&text.to_lowercase());
+        if is_switch || is_public || (!is_secret && is_harmless(text)) {
             return;
         }
         let (value, number) = (HiddenValue::new(name, text, is_secret), self.values.len());
@@ -350,6 +360,15 @@ mod tests {
         }
     }
 
+    #[test]
+    fn plain_value_stays_if_the_reader_knows_it_as_a_name() {
+        let mut mask = VariableMask::beside("acme-shop_postgres registry.test/Kd9w7Zq81Lm");
+        for (name, value) in [("PROJECT", "acme-shop"), ("DB_PASSWORD", "postgres"), ("TOKEN", "Kd9w7Zq81Lm")] {
+            mask.add(name, value);
+        }
+        assert_eq!(mask.hide("acme-shop_postgres: pull Kd9w7Zq81Lm"), "acme-shop_postgres: pull ${TOKEN}");
+    }
+
     proptest! {
         #[test]
         fn long_part_of_a_key_never_stays(key in "([a-z][0-9][A-Z][:/'\" =é\\\\]?){8}", start in 0..12_usize, around in "\\PC{0,9}") {
@@ -357,7 +376,8 @@ mod tests {
             mask.add("KEY", &key);
             let part = String::from_iter(key.chars().skip(start).take(12));
             for written in [part.clone(), format!("{part:?}"), part.to_uppercase()] {
-                prop_assert!(!mask.hide(&format!("{around}{written}{around}")).contains(&written));
+                let shown = mask.hide(&format!("{around}{written}{around}"));
+                prop_assert!(!shown.contains(&written));
             }
         }
 

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use skep_common::variable_mask::VariableMask;
 use skep_proto::model::Task;
 use skep_proto::model::stack::stack_of;
-use skep_proto::pb;
 
 use super::State;
 
@@ -30,7 +29,12 @@ impl<'a> StackMasks<'a> {
         if message.is_empty() {
             return String::new();
         }
-        let prepare = || self.state.follower_of(stack).map(pb::Follower::variable_mask).unwrap_or_default();
+        let prepare = || {
+            let Some(follower) = self.state.follower_of(stack) else { return VariableMask::default() };
+            let services = self.state.services_of_stack(stack);
+            let names = Vec::from_iter(services.map(|it| format!("{} {}", it.spec.name, it.spec.task.container.image)));
+            follower.variable_mask_beside(&names.join(" "))
+        };
         self.masks.entry(stack.to_owned()).or_insert_with(prepare).hide(message)
     }
 

@@ -66,7 +66,13 @@ impl pb::Follower {
     /// Returns the mask that keeps the stored variables out of messages.
     #[must_use]
     pub fn variable_mask(&self) -> VariableMask {
-        let (mut mask, mut known) = (VariableMask::default(), KnownValues::default());
+        self.variable_mask_beside("")
+    }
+
+    /// Does the same for readers who know these names, besides that of the follower.
+    #[must_use]
+    pub fn variable_mask_beside(&self, names: &str) -> VariableMask {
+        let (mut mask, mut known) = (VariableMask::beside(&format!("{} {names}", self.name)), KnownValues::default());
         let Some(secrets) = &self.secrets else { return mask };
         for (name, value) in secrets.env_sources.iter().flat_map(|source| &source.shell) {
             mask.add(name, value);
