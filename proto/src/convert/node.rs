@@ -210,7 +210,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::model::{KeptVolumes, ManagerStatus, NodeState, ReportedProtocol};
+    use crate::model::{KeptVolumes, ManagerStatus, NodeState};
 
     #[test]
     fn node_survives_a_round_trip_through_protobuf() {

@@ -290,7 +290,8 @@ impl Node {
     pub fn observed_address(&self) -> Option<IpAddr> {
         let own = self.description.public_addresses.as_ref()?;
         let address = self.status.address.parse::<IpAddr>().ok()?.to_canonical();
-        (skep_common::address::is_public(address) && !own.contains(&address)).then_some(address)
+        let is_named = own.contains(&address) || self.description.data_path_address == Some(address);
+        (skep_common::address::is_public(address) && !is_named).then_some(address)
     }
 
     /// Returns whether the scheduler may place new tasks on the node.
