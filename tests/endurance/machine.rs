@@ -20,6 +20,9 @@ pub(crate) const OUTSIDE: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 1);
 /// Time limit for a command, as an argument of `timeout`.
 const COMMAND_TIME_MAX: &str = "5m";
 
+/// The parent cgroup of the containers, below the cgroup of their machine.
+const CONTAINERS: &str = "containers";
+
 /// Returns the address of the machine with this index.
 pub(crate) fn address(node: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 99, 0, 11 + u8::try_from(node).expect("there are few machines"))
@@ -30,7 +33,7 @@ pub(crate) fn hostname(node: usize) -> String {
     format!("n{}", node + 1)
 }
 
-/// Returns the name of the parent cgroup of a machine, which is unique like the test's directory.
+/// Returns the name of the cgroup of a machine, which is unique like the test's directory.
 pub(crate) fn cgroup(dir: &Path, node: usize) -> String {
     format!("{}-{}", dir.file_name().unwrap_or_default().display(), hostname(node))
 }
@@ -68,12 +71,27 @@ impl Namespaces {
         Self::new(&format!("{create}; ip addr add {OUTSIDE}/24 dev br0"))
     }
 
+    /// Creates namespaces with `script`, and connects them to a new port of this switch.
+    pub(crate) fn plug(&self, port: &str, address: Ipv4Addr, script: &str) -> Result<Self> {
+        let host = Self::new(script)?;
+        self.shell(&format!(
+            "ip link add {port} type veth peer name eth0 address 02:00:00:00:00:{:02x} netns {}
+             ip link set {port} master br0 up",
+            address.octets()[3],
+            host.pid()
+        ))?;
+        host.shell(&format!(
+            "ip addr add {address}/24 dev eth0; ip link set eth0 up; ip route add default via {OUTSIDE}"
+        ))?;
+        Ok(host)
+    }
+
     pub(crate) fn pid(&self) -> u32 {
         self.0.id()
     }
 
     /// Returns a command that runs in the namespaces, without the user's settings for Skep.
-    fn command(&self) -> Command {
+    pub(crate) fn command(&self) -> Command {
         let mut nsenter = Command::new("nsenter");
         nsenter.env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "SKEP_LOG"));
         nsenter.env("SKEP_ACME_DIRECTORY", "off");
@@ -100,6 +118,10 @@ impl Drop for Namespaces {
 pub(crate) struct Machine {
     /// The binary of the next daemon and of the commands.
     pub(crate) binary: PathBuf,
+    /// A program with its arguments, which prepares the process of each daemon and then executes it.
+    pub(crate) launcher: Vec<String>,
+    /// Further options of each daemon.
+    pub(crate) options: Vec<String>,
     node: usize,
     dir: PathBuf,
     cgroup: String,
@@ -111,7 +133,8 @@ pub(crate) struct Machine {
 impl Machine {
     /// Returns a machine without power, whose files are below `dir`.
     pub(crate) fn new(dir: &Path, node: usize, binary: PathBuf) -> Self {
-        Self { binary, node, dir: dir.join(hostname(node)), cgroup: cgroup(dir, node), namespaces: None, daemon: None }
+        let (cgroup, dir) = (cgroup(dir, node), dir.join(hostname(node)));
+        Self { binary, launcher: Vec::new(), options: Vec::new(), node, dir, cgroup, namespaces: None, daemon: None }
     }
 
     pub(crate) fn namespaces(&self) -> Result<&Namespaces> {
@@ -125,23 +148,15 @@ impl Machine {
 
     /// Switches the machine on, connects it, and starts its daemon.
     pub(crate) fn boot(&mut self, switch: &Namespaces) -> Result<()> {
-        let (node, port, address) = (self.node, hostname(self.node), address(self.node));
         fs::create_dir_all(&self.dir)?;
         // /etc/resolv.conf may be a link into /run.
-        let namespaces = self.namespaces.insert(Namespaces::new(&format!(
+        let mounts = format!(
             "file=$(readlink -m /etc/resolv.conf); mount -t tmpfs -o mode=755 run /run
              case $file in /run/*) install -D /dev/null $file; esac
              echo nameserver {OUTSIDE} >/run/name-server; mount --bind /run/name-server $file
              mount --make-rshared /"
-        ))?);
-        switch.shell(&format!(
-            "ip link add {port} type veth peer name eth0 address 02:00:00:00:00:0{node} netns {}
-             ip link set {port} master br0 up",
-            namespaces.pid()
-        ))?;
-        namespaces.shell(&format!(
-            "ip addr add {address}/24 dev eth0; ip link set eth0 up; ip route add default via {OUTSIDE}"
-        ))?;
+        );
+        self.namespaces = Some(switch.plug(&hostname(self.node), address(self.node), &mounts)?);
         self.start_daemon()
     }
 
@@ -178,15 +193,20 @@ impl Machine {
         let mut log = File::options().create(true).append(true).open(self.log())?;
         writeln!(log, "==== {}: the test starts {}", time_of_day(), self.binary.display())?;
         let mut command = self.namespaces()?.command();
-        command.arg(&self.binary).args(["daemon", "--hostname", &hostname(self.node), "--cgroup-parent", &self.cgroup]);
-        command.arg("--data-dir").arg(self.dir.join("data"));
+        command.args(&self.launcher).arg(&self.binary).args(["daemon", "--hostname", &hostname(self.node)]);
+        command.arg("--cgroup-parent").arg(Path::new(&self.cgroup).join(CONTAINERS));
+        command.arg("--data-dir").arg(self.dir.join("data")).args(&self.options);
         self.daemon = Some(command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?);
         wait_for("the daemon to answer", || self.skep(&["version"]).map(drop))
     }
 
+    pub(crate) fn daemon_pid(&self) -> Result<u32> {
+        Ok(self.daemon.as_ref().ok_or("the daemon does not run")?.id())
+    }
+
     /// Sends a signal to the daemon, and to no other process.
     pub(crate) fn signal_daemon(&self, what: Signal) -> Result<()> {
-        signal(self.daemon.as_ref().ok_or("the daemon does not run")?.id(), what);
+        signal(self.daemon_pid()?, what);
         Ok(())
     }
 
@@ -225,7 +245,8 @@ impl Drop for Machine {
 /// Resumes the containers of a machine. The daemon freezes a container for a moment when it kills it,
 /// and with cgroup v1, a frozen process does not end.
 fn thaw(name: &str) {
-    for group in fs::read_dir(Path::new("/sys/fs/cgroup/freezer").join(name)).into_iter().flatten().flatten() {
+    let containers = Path::new("/sys/fs/cgroup/freezer").join(name).join(CONTAINERS);
+    for group in fs::read_dir(containers).into_iter().flatten().flatten() {
         drop(fs::write(group.path().join("freezer.state"), "THAWED"));
     }
 }

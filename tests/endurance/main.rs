@@ -6,6 +6,8 @@
 //! nginx, PostgreSQL and Redis, an upgrade, and all faults. That script builds this program without
 //! cargo, so it must use only the standard library.
 //!
+//! `benches/site` also uses `census.rs`, `machine.rs`, `protocols.rs`, `sys.rs` and `wait.rs`.
+//!
 //! After each fault, the test waits until the stack has recovered, and reads the databases. So every
 //! failed request and every lost write belongs to one fault. Read `faults.rs` and `report.rs` next.
 
@@ -17,11 +19,12 @@ mod machine;
 mod protocols;
 mod report;
 mod sys;
+mod wait;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use census::Census;
@@ -31,14 +34,12 @@ use faults::{Dice, Fault};
 use machine::{Namespaces, hostname, output};
 use protocols::Database;
 use report::{Period, Report};
+use wait::{time_of_day, wait_for};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 /// The folder of this file.
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/endurance");
-
-/// Time limit for every condition. It is long, because the machine may be busy.
-const WAIT_MAX: Duration = Duration::from_secs(180);
 
 /// The faults of the short form.
 const SHORT_FAULTS: [&str; 6] = [
@@ -118,25 +119,6 @@ impl Settings {
         faults.retain(|fault| if fault.is_upgrade() { self.old_binary.is_some() } else { is_selected(fault) });
         Ok(faults)
     }
-}
-
-/// Repeats a check until it succeeds. After [`WAIT_MAX`], returns its last error.
-fn wait_for<T>(what: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
-    let begun = Instant::now();
-    loop {
-        match check() {
-            Ok(value) => return Ok(value),
-            Err(error) if begun.elapsed() > WAIT_MAX => return Err(format!("waited for {what}: {error}").into()),
-            Err(_) => thread::sleep((begun.elapsed() / 4).clamp(Duration::from_millis(50), Duration::from_millis(500))),
-        }
-    }
-}
-
-/// Returns the time of day in UTC, as in the logs of the daemons.
-fn time_of_day() -> String {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    let seconds = now.as_secs();
-    format!("{:02}:{:02}:{:02}.{:03}", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60, now.subsec_millis())
 }
 
 /// A run of the test.

@@ -70,7 +70,7 @@ pub(crate) fn answer_question(socket: &UdpSocket) {
     let _ = socket.send_to(&answer, client);
 }
 
-fn connect(address: Ipv4Addr, port: u16, answer_time_max: Duration) -> Result<TcpStream> {
+pub(crate) fn connect(address: Ipv4Addr, port: u16, answer_time_max: Duration) -> Result<TcpStream> {
     let stream = TcpStream::connect_timeout(&(address, port).into(), ANSWER_TIME_MAX)
         .map_err(|error| format!("connect to {address}:{port}: {error}"))?;
     stream.set_read_timeout(Some(answer_time_max))?;
@@ -130,7 +130,7 @@ impl Database {
 #[derive(Debug)]
 pub(crate) struct DatabaseSession {
     database: Database,
-    stream: BufReader<TcpStream>,
+    pub(crate) stream: BufReader<TcpStream>,
 }
 
 impl DatabaseSession {
@@ -181,14 +181,20 @@ impl DatabaseSession {
         }
     }
 
-    fn sql(&mut self, query: &str) -> Result<Vec<String>> {
+    /// Runs a query in PostgreSQL. Returns the rows, which must have one column.
+    pub(crate) fn sql(&mut self, query: &str) -> Result<Vec<String>> {
         self.postgres(b"Q", format!("{query}\0").as_bytes(), b'Z')
+    }
+
+    /// Sends a message, and waits for no answer.
+    pub(crate) fn send_to_postgres(&mut self, kind: &[u8], body: &[u8]) -> Result<()> {
+        self.send(&[kind, &u32::try_from(body.len() + 4)?.to_be_bytes(), body].concat())
     }
 
     /// Sends a message, and reads messages up to one of the type `last`. Returns the rows, which must
     /// have one column.
-    fn postgres(&mut self, kind: &[u8], body: &[u8], last: u8) -> Result<Vec<String>> {
-        self.send(&[kind, &u32::try_from(body.len() + 4)?.to_be_bytes(), body].concat())?;
+    pub(crate) fn postgres(&mut self, kind: &[u8], body: &[u8], last: u8) -> Result<Vec<String>> {
+        self.send_to_postgres(kind, body)?;
         let mut rows = Vec::new();
         loop {
             let mut head = [0; 5];
