@@ -12,6 +12,10 @@ use crate::{Result, in_parallel, lock};
 /// The time after which the user gives up on a deploy that should succeed.
 pub(crate) const DEPLOY_TIME_MAX: Duration = Duration::from_secs(240);
 
+/// Exit codes of a deploy.
+pub(crate) const ROLLED_BACK: i32 = 3;
+pub(crate) const TIMED_OUT: i32 = 4;
+
 /// A part of the shop with its own releases and its own route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Part {
@@ -56,7 +60,7 @@ impl Shop {
         in_parallel(["client", "postgres", "rabbitmq", "shop"], |name| cluster.publish(name, 1))?;
         let shop = Self { cluster, tags: Mutex::new(Part::ALL.map(|part| (part, 1)).into()), last_tag: 1.into() };
         shop.choose(Part::App, 1)?;
-        cluster.with_fast_registry(|| shop.deploy(DEPLOY_TIME_MAX * 2)?.success())?;
+        cluster.with_fast_registry(|| shop.prepare())?;
         Ok(shop)
     }
 
@@ -93,14 +97,19 @@ impl Shop {
         Ok(fs::write(self.cluster.dir.join("stacks/compose.yaml"), text)?)
     }
 
-    /// Deploys the user's files. The command exits with 4 after `patience`.
-    pub(crate) fn deploy(&self, patience: Duration) -> Result<Ended> {
-        self.cluster.command(&[], &format!("stack deploy --timeout {}s shop", patience.as_secs()))
+    /// Deploys the user's files to prepare a measurement. Failed requests must not undo that.
+    pub(crate) fn prepare(&self) -> Result<()> {
+        let line = format!("stack deploy --no-judge --timeout {}s shop", DEPLOY_TIME_MAX.as_secs());
+        self.cluster.command(&[], &line)?.success().map(drop)
     }
 
-    /// Deploys a release of one part.
+    /// Deploys a release of one part. The command exits with [`TIMED_OUT`] after `patience`.
     pub(crate) fn release(&self, part: Part, tag: u32, patience: Duration) -> Result<Ended> {
-        self.choose(part, tag)?;
-        self.deploy(patience)
+        let earlier = self.choose(part, tag)?;
+        let ended = self.cluster.command(&[], &format!("stack deploy --timeout {}s shop", patience.as_secs()))?;
+        if ended.code == ROLLED_BACK {
+            self.choose(part, earlier)?;
+        }
+        Ok(ended)
     }
 }

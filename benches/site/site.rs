@@ -6,7 +6,7 @@ use std::{env, thread};
 
 use crate::cluster::{Cluster, NODES};
 use crate::machine::output;
-use crate::shop::{DEPLOY_TIME_MAX, Part, Shop};
+use crate::shop::{Part, Shop};
 use crate::sys::enter_network_of;
 use crate::visitors::Visitors;
 use crate::volume::Volume;
@@ -84,7 +84,7 @@ impl Site {
     pub(crate) fn return_to_normal(&self) -> Result<()> {
         (0..NODES).try_for_each(|node| self.cluster.boot(node))?;
         (0..NODES).try_for_each(|node| self.cluster.wait_for_status(node, "Ready"))?;
-        self.shop.deploy(DEPLOY_TIME_MAX)?.success().map(drop)
+        self.shop.prepare()
     }
 }
 

@@ -8,7 +8,6 @@ use super::{Finding, Line, Row, Timing, time_text};
 use crate::census::RunningContainer;
 use crate::data::patient_session;
 use crate::machine::hostname;
-use crate::shop::DEPLOY_TIME_MAX;
 use crate::site::Site;
 use crate::visitors::Store;
 use crate::volume::Volume;
@@ -47,7 +46,7 @@ const PATIENCE: Duration = Duration::from_secs(240);
 
 fn measure(site: &Site, set_time: Duration, outage_max: Duration) -> Result<Vec<Finding>> {
     site.shop.set_recover_after(set_time)?;
-    site.shop.deploy(DEPLOY_TIME_MAX)?.success()?;
+    site.shop.prepare()?;
     let node = postgres(site)?.node;
     let app_node = site.cluster.ask("service ps --filter desired-state=running --format {{.Node}} shop_app")?;
     wait_for_unkind_moment(site, node)?;

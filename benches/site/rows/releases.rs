@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::{Finding, Line, Row, Timing, median, time_text};
 use crate::Result;
-use crate::shop::{DEPLOY_TIME_MAX, Part};
+use crate::shop::{DEPLOY_TIME_MAX, Part, ROLLED_BACK, TIMED_OUT};
 use crate::site::{NODE_WITHOUT_DATA, Site};
 
 pub(super) const APP: Row = Row {
@@ -21,12 +21,17 @@ pub(super) const APP: Row = Row {
 const APP_WAIT_MAX: Duration = Duration::from_secs(13);
 
 fn app_release(site: &Site) -> Result<Vec<Finding>> {
-    let (mut waits, mut requests, mut failures) = (Vec::new(), 0, 0);
+    let (mut waits, mut requests, mut failures, mut rollbacks) = (Vec::new(), 0, 0, 0);
     for _ in 0..site.scale.rounds {
         let _turn = site.turn();
         let tag = site.shop.publish()?;
         let begun = Instant::now();
-        site.shop.release(Part::App, tag, DEPLOY_TIME_MAX)?.success()?;
+        let ended = site.shop.release(Part::App, tag, DEPLOY_TIME_MAX)?;
+        if ended.code == ROLLED_BACK {
+            rollbacks += 1;
+        } else {
+            ended.success()?;
+        }
         site.visitors.wait_for_answers(Part::App)?;
         let visits = site.visitors.visits_since(Part::App, begun);
         waits.push(visits.iter().map(|visit| visit.time).max().unwrap_or_default());
@@ -34,8 +39,11 @@ fn app_release(site: &Site) -> Result<Vec<Finding>> {
         failures += visits.iter().filter(|visit| visit.has_failed).count();
     }
     let wait = median(waits);
-    let measured = format!("{failures} of {requests} requests fail; the longest waits {}", time_text(wait));
-    Ok(vec![Finding { measured, holds: failures == 0 && wait <= APP_WAIT_MAX }])
+    let mut measured = format!("{failures} of {requests} requests fail; the longest waits {}", time_text(wait));
+    if rollbacks > 0 {
+        measured += &format!("; rolled back in {rollbacks} of {} rounds", site.scale.rounds);
+    }
+    Ok(vec![Finding { measured, holds: failures == 0 && rollbacks == 0 && wait <= APP_WAIT_MAX }])
 }
 
 pub(super) const TEN_REPLICAS: Row = Row {
@@ -69,7 +77,7 @@ fn release_without_download(site: &Site, part: Part) -> Result<Duration> {
 /// Returns the time of the rollback.
 fn release_and_roll_back(site: &Site) -> Result<Duration> {
     let earlier = site.shop.choose(Part::Admin, site.shop.publish_and_pull()?)?;
-    site.shop.deploy(DEPLOY_TIME_MAX)?.success()?;
+    site.shop.prepare()?;
     site.shop.choose(Part::Admin, earlier)?;
     Ok(site.cluster.command(&[], "stack rollback shop")?.success()?.time)
 }
@@ -80,9 +88,6 @@ pub(super) const MACHINE_OFF: Row = Row {
     lines: &[Line { title: "a good release while one machine is off", limit: "exit 0, in 1.5 times the usual time" }],
     measure: machine_off,
 };
-
-/// The exit code of a command whose `--timeout` is over.
-const TIMED_OUT: i32 = 4;
 
 fn machine_off(site: &Site) -> Result<Vec<Finding>> {
     let usual = release_without_download(site, Part::Api)?;

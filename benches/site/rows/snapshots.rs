@@ -43,8 +43,8 @@ const ROOM_FACTOR_MAX: u64 = 3;
 const PERIODS: usize = 2;
 
 /// The row asks for its turn this long after a snapshot. The schedule takes at least five minutes, and the
-/// turn of another row may take one.
-const TURN_AFTER: Duration = Duration::from_secs(230);
+/// turn of another row may take 90 seconds.
+const TURN_AFTER: Duration = Duration::from_secs(210);
 
 /// Time between two requests of a client that measures a pause.
 const PROBE_PERIOD: Duration = Duration::from_millis(10);

@@ -4,6 +4,7 @@
 //! answered only three requests for the path. Good releases are among the cases, because a swarm that
 //! rolls every release back must not pass.
 
+use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use super::{Finding, Line, Row, Timing};
 use crate::cluster::{Ended, REGISTRY};
 use crate::http::Browser;
 use crate::machine::hostname;
+use crate::shop::ROLLED_BACK;
 use crate::site::{NODE_WITHOUT_DATA, Site};
 use crate::{Result, in_parallel, join, wait_for};
 
@@ -27,12 +29,13 @@ pub(super) const ROW: Row = Row {
 };
 
 /// The values of `BUG` in `programs/web.js`, each with its right exit code, in the order of the lines.
-const BUGS: [(&str, i32); 3] = [("hang", 3), ("fail", 3), ("none", 0)];
+const BUGS: [(&str, i32); 3] = [("hang", ROLLED_BACK), ("fail", ROLLED_BACK), ("none", 0)];
 
 /// The node at which the visitors of this row enter.
 const ENTRY: usize = 0;
 
 const VISIT_PERIOD: Duration = Duration::from_millis(200);
+const SCAN_PERIOD: Duration = Duration::from_millis(500);
 
 /// The deploy exits with 4 after this time.
 const PATIENCE: &str = "150s";
@@ -49,13 +52,17 @@ impl Case {
         format!("{}-{}-{}", self.bug, hostname(self.node), self.order)
     }
 
+    fn host(self) -> String {
+        format!("{}.test", self.stack())
+    }
+
     fn browser(self) -> Browser {
-        Browser::new(ENTRY, format!("{}.test", self.stack()))
+        Browser::new(ENTRY, self.host())
     }
 
     fn deploy(self, site: &Site, tag: u32, bug: &str) -> Result<Ended> {
-        let (stack, node, order) = (self.stack(), hostname(self.node), self.order);
-        let variables = format!("REGISTRY={REGISTRY} TAG={tag} BUG={bug} NODE={node} ORDER={order} HOST={stack}.test");
+        let (stack, host, node, order) = (self.stack(), self.host(), hostname(self.node), self.order);
+        let variables = format!("REGISTRY={REGISTRY} TAG={tag} BUG={bug} NODE={node} ORDER={order} HOST={host}");
         let variables = Vec::from_iter(variables.split(' ').map(str::to_owned));
         site.cluster.command(&variables, &format!("stack deploy --timeout {PATIENCE} -c orders.yaml {stack}"))
     }
@@ -70,14 +77,22 @@ impl Case {
         })
     }
 
-    /// Deploys the release. Once it serves `/`, visitors ask for their orders. Returns the exit code.
+    /// Returns whether the program of a release runs. A request would find that out too, but would add to the evidence.
+    fn has_started(self, site: &Site, tag: u32) -> bool {
+        let wanted = [format!("VERSION={tag}"), format!("HOST={}", self.host())];
+        site.cluster.containers("node").iter().any(|container| {
+            let variables = fs::read_to_string(format!("/proc/{}/environ", container.pid)).unwrap_or_default();
+            wanted.iter().all(|wanted| variables.split('\0').any(|variable| variable == wanted))
+        })
+    }
+
+    /// Deploys the release. Once its program runs, visitors ask for their orders. Returns the exit code.
     fn release(self, site: &Site, tag: u32) -> Result<i32> {
         let has_ended = AtomicBool::new(false);
         let runs = || !has_ended.load(Ordering::Relaxed);
-        let is_new = || self.browser().get("/").is_ok_and(|page| page.body == tag.to_string().as_bytes());
         let visit = || {
-            while runs() && !is_new() {
-                thread::sleep(VISIT_PERIOD);
+            while runs() && !self.has_started(site, tag) {
+                thread::sleep(SCAN_PERIOD);
             }
             for order in (4..).take_while(|_| runs()) {
                 // A request that hangs must not hold the next visitor back. A new thread inherits the network.

@@ -2,7 +2,7 @@
 services:
   web:
     image: ${REGISTRY}/shop:${TAG}
-    environment: [BUG]
+    environment: [BUG, HOST]
     healthcheck: {test: "wget -qO- http://127.0.0.1:8000/health"}
     deploy:
       placement: {constraints: ["node.hostname==${NODE}"]}
