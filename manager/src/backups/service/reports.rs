@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use skep_proto::model::NodeId;
 use skep_proto::model::data_mark::DataContent;
+use skep_proto::model::{Node, NodeId};
 use skep_proto::pb;
 use tokio::time::{Instant, sleep};
 
@@ -35,6 +35,13 @@ fn concerned_nodes(state: &State, selector: &pb::SnapshotSelector, stacks: &[Str
     nodes
 }
 
+/// Returns whether the state has the report that a source has files, and the claims that follow from it.
+fn is_known_as_filled(state: &State, node: &Node, source: &str) -> bool {
+    let Some(mark) = mark_on(node, source).filter(|mark| mark.content != DataContent::Empty) else { return false };
+    let claims = state.claims().on_source(source).filter(|claim| claim.node == node.id && claim.mark.id == mark.id);
+    claims.filter(|claim| state.claimant(claim).is_some()).all(|claim| claim.is_filled())
+}
+
 impl BackupService {
     /// Waits until the state has a new report of each node with the selected volumes.
     pub(super) async fn until_reported(&self, selector: &pb::SnapshotSelector, stacks: &[String]) {
@@ -50,7 +57,7 @@ impl BackupService {
         let Ok(pb::FilledSources { sources }) = asking.await else { return };
         let has_arrived = |state: &State| {
             let Some(node) = state.node(node) else { return true };
-            sources.iter().all(|source| mark_on(node, source).is_some_and(|mark| mark.content != DataContent::Empty))
+            sources.iter().all(|source| is_known_as_filled(state, node, source))
         };
         while !has_arrived(&self.store.read()) && Instant::now() < deadline {
             sleep(POLL_EVERY).await;

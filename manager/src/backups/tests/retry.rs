@@ -1,5 +1,6 @@
 //! Tests the attempts after failures and outages.
 
+use skep_proto::model::Moment;
 use skep_proto::model::backup::NODES;
 
 use super::automatic::unattended;
