@@ -4,6 +4,7 @@ use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::{
     Availability, Cluster, DataKind, FeatureLevel, Mode, Mount, NodeId, ServiceId, ServiceName, ServiceSpec, Slot,
 };
+use skep_proto::pb;
 
 use super::data::EarlierView;
 use crate::data::DataView;
@@ -169,6 +170,17 @@ fn old_state_takes_no_change_but_the_rise() {
     let remove = Change::RemoveService { service: ServiceId::new(1), if_version: 1 };
     assert_eq!([FeatureLevel(7), OLDEST].map(|level| remove.missing_level(level)), [Some(OLDEST), None]);
     assert_eq!(Change::RaiseFeatureLevel(NEWEST).missing_level(FeatureLevel(1)), None);
+}
+
+#[test]
+fn change_with_a_new_field_needs_the_newest_level() {
+    for (needed_pause_ms, needed) in [(0, None), (1, Some(NEWEST))] {
+        let repositories =
+            vec![pb::RepositoryStatus::default(), pb::RepositoryStatus { needed_pause_ms, ..Default::default() }];
+        let volume = pb::VolumeBackup { repositories, ..Default::default() };
+        let change = Change::put_backup(pb::backup_record::Record::Volume(volume));
+        assert_eq!([OLDEST, NEWEST].map(|level| change.missing_level(level)), [needed, None]);
+    }
 }
 
 #[test]

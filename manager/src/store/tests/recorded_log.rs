@@ -12,7 +12,7 @@ use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
 use prost::Message;
 use ring::digest::{Context, SHA256};
-use skep_proto::model::data_mark::{DataContent, DataId, DataMark, DataMarks};
+use skep_proto::model::data_mark::{DataContent, DataId, DataMark, DataMarks, replica_key};
 use skep_proto::model::{
     Cluster, DataKind, FeatureLevel, Mode, Moment, Mount, NetworkAttachment, NodeData, NodeDescription, ObjectContent,
     ObjectId, ObjectKind, Slot, TaskState,
@@ -29,7 +29,7 @@ use crate::fixture::network::create_network;
 
 /// The recorded feature levels. Each entry has the level, its Raft log and the expected digest. The
 /// digest covers the final state and all results.
-pub(in crate::store) const RECORDED: [(u32, &[u8], &str); 8] = [
+pub(in crate::store) const RECORDED: [(u32, &[u8], &str); 9] = [
     (1, include_bytes!("level-1.log"), "1aa292a00bdd85dec2bad2be0b13dcd2892c04ce42029f442719c1c30e5a8b17"),
     (2, include_bytes!("level-2.log"), "d9809c901600d795107e4d050ef194032366d4efa1338fd3af0e3cf84aee3a84"),
     (3, include_bytes!("level-3.log"), "57e9027a407813160427ad56a0297b561e0a60802df5e8369679d96368817773"),
@@ -38,6 +38,7 @@ pub(in crate::store) const RECORDED: [(u32, &[u8], &str); 8] = [
     (6, include_bytes!("level-6.log"), "30b0f506613277a0b55c9ff83ce42cd8c5a601281306b358c62c295a2b8e18c2"),
     (7, include_bytes!("level-7.log"), "f39b63db6fb318c25d2862c54dc17bd09d82e15e1df8433e3ec8ff127d4a3843"),
     (8, include_bytes!("level-8.log"), "de9a1ab90f6c3729f390cfd89bb39face58f224c86432962c366567cfb589d10"),
+    (9, include_bytes!("level-9.log"), "e11623759533c16466ab56842ffe3b2b3d5f02527eb135974b970f6fe5617c89"),
 ];
 
 /// Number of transactions in a recorded log.
@@ -162,10 +163,15 @@ fn identity_change(state: &State, draw: u64) -> Change {
         return Change::SetDataClaims(vec![view.new_claim(&volumes[0], "/data", Slot::Replica(1), node.id)]);
     }
     let deleted = mark.id.filter(|_| draw.is_multiple_of(13)).into_iter().collect();
-    let marks = DataMarks { sources: volumes.clone().map(|name| (name, mark)).into(), deleted, ..DataMarks::default() };
+    // Feature level 9 adds the hostnames of replicas, and the public addresses of a node.
+    let named_after =
+        state.services().map(|it| (replica_key(&it.spec.name.folded(), 1), task_id(draw.into()))).collect();
+    let public_addresses = Some(vec![[203, 0, 113, draw.to_le_bytes()[0]].into()]);
+    let sources = volumes.clone().map(|name| (name, mark)).into();
+    let marks = DataMarks { sources, deleted, named_after, ..DataMarks::default() };
     let volumes = volumes.map(|name| (name, DataKind::Local)).into();
     let data = NodeData { is_complete: true, volumes, marks, ..NodeData::default() };
-    let description = Some(Box::new(NodeDescription { data, ..node.description.clone() }));
+    let description = Some(Box::new(NodeDescription { data, public_addresses, ..node.description.clone() }));
     Change::SetNodeStatus { node: node.id, status: node.status.clone(), description }
 }
 
@@ -288,6 +294,15 @@ fn recorded_raft_log_of_level_5_has_claims_that_tasks_have_made() {
         made.extend(state.claims().iter().filter(|claim| claim.mark.id.is_some()).map(|claim| claim.since));
     }
     assert!(made.len() >= 5, "{made:?}");
+}
+
+#[test]
+fn recorded_raft_log_of_level_9_has_claims_with_hostnames() {
+    let mut state = State::default();
+    assert!(entries(RECORDED[8].1).any(|(index, transactions)| {
+        drop(state.apply(index, transactions, &mut ChangedObjects::default()));
+        state.claims().iter().any(|claim| claim.named_after.is_some())
+    }));
 }
 
 #[test]
