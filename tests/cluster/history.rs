@@ -1,8 +1,10 @@
 //! Tests that real nodes can tell what has happened, to those who may know it.
 
-use std::fs;
+use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::Command;
+use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
 
@@ -102,13 +104,17 @@ fn lost_node_is_named_and_costs_only_its_own_lines() {
     wait_for_parts(&swarm.machines[0], "timeline", &["node m2 is down; it has not ended"]);
 }
 
+/// Returns the files in which a node has sealed the history of a service.
+fn segments(machine: &Machine, service: &str) -> Vec<PathBuf> {
+    let folder = fs::read_dir(machine.data_dir().join(format!("history/services/{service}@")));
+    folder.into_iter().flatten().map(|entry| entry.unwrap().path()).collect()
+}
+
 /// Makes the stored lines of a service older. The time of a segment's file decides when it expires.
-fn age_lines(machine: &Machine, service: &str, days: u32) {
-    let (folder, pattern) = (machine.data_dir().join("history"), format!("*/{service}@/*"));
-    let mut find = Command::new("find");
-    find.arg(folder).args(["-type", "f", "-path", &pattern, "-print", "-exec", "touch", "-d"]);
-    let aged = CommandResult::of(find.args([&format!("{days} days ago"), "{}", "+"]).output().unwrap());
-    assert_ne!(aged.ok(), "");
+fn age_lines(machine: &Machine, service: &str, days: u64) {
+    for path in segments(machine, service) {
+        File::open(path).unwrap().set_modified(SystemTime::now() - Duration::from_secs(days * 86_400)).unwrap();
+    }
 }
 
 #[test]
@@ -127,6 +133,7 @@ fn worker_keeps_the_lines_of_removed_services_for_14_days() {
         wait_for_parts(manager, &search(name), &[&format!("line of {name}")]);
     }
     wait_for_value("the tasks to go", "", || skep(worker, "ps -aq").ok());
+    wait_for_value("the segments", true, || ["kept", "expired"].iter().all(|name| !segments(worker, name).is_empty()));
     worker.stop();
     age_lines(worker, "kept", 13);
     age_lines(worker, "expired", 15);

@@ -62,12 +62,12 @@ fn log_checks_and_hooks_of_a_task_on_a_worker_hide_its_secrets() {
     // The engine keeps 4096 bytes, so its cut falls into the secret.
     let late = format!("busybox yes | busybox head -c 4086; {print}; false");
     let check = |test: &str| format!("healthcheck: {{test: '{test}', interval: 100ms, retries: 1}}");
-    let hook = |key: &str| format!("{key}: [{{command: [sh, -c, '{print}; false']}}]");
+    let hook = |key: &str, more: &str| format!("{key}: [{{command: [sh, -c, '{print}; false'], {more}}}]");
     let services = [
         ("check", check(&format!("{print} >&2; false"))),
         ("cut", check(&late)),
-        ("after", hook("post_start")),
-        ("before", hook("pre_start")),
+        ("after", hook("post_start", "")),
+        ("before", hook("pre_start", "per_replica: true")),
     ];
     let common = format!(
         "image: box, secrets: [key], command: [sh, -c, '{print}; exec sleep 1d'], stop_grace_period: 10ms, \

@@ -22,7 +22,7 @@ fn replace(swarm: &mut Swarm, service: ServiceId, spec: ServiceSpec) -> ServiceI
     swarm.start(spec)
 }
 
-/// Returns the kept hostname of each running task, after the node that had reported it has forgotten it.
+/// Returns the kept hostname of each live task, after the node that had reported it has forgotten it.
 fn named_after(event: Event) -> Vec<Option<TaskId>> {
     let (mut swarm, service, (node, _)) = Swarm::with(mq("mq"));
     swarm.named_after.insert(node_id(node), [("a_mq.1".to_owned(), FIRST)].into());
@@ -30,8 +30,8 @@ fn named_after(event: Event) -> Vec<Option<TaskId>> {
     swarm.named_after.clear();
     let service = event(&mut swarm, service, node);
     let state = &swarm.world.state;
-    let running = state.tasks_of(service).filter(|task| task.is_live() && task.holds_resources());
-    let by_slot: BTreeMap<Slot, _> = running.map(|task| (task.slot, state.task_named_after(task))).collect();
+    let live = state.tasks_of(service).filter(|task| task.is_live());
+    let by_slot: BTreeMap<Slot, _> = live.map(|task| (task.slot, state.task_named_after(task))).collect();
     by_slot.into_values().collect()
 }
 

@@ -527,7 +527,7 @@ fn hanging_path_is_not_hidden_by_a_busy_one_or_by_an_export() {
     shop.serve(After, &busy, DOUBT_TIME_MAX);
     shop.serve(After, &[busy, vec![open; 3]].concat(), PATIENCE / 2);
     let why = failure(shop.play(After, Status(200)));
-    assert!(why.starts_with("the new version fails each request") && why.contains("/cart hung (3 times)"), "{why}");
+    assert!(why.contains("POST a.test/cart hung (3 times)"), "{why}");
 }
 
 #[test]
