@@ -222,7 +222,7 @@ fn example_collector_sends_lines_with_their_stack_and_service() {
     skep(&machine, &format!("import {ROOT}/target/collector/image.tar log-collector")).ok();
     let received = machine.scratch("received");
     let mut server = network.command(&["sh", "-c", "sleep 999 | busybox nc -l -p 5140"]);
-    let _server = ProcessGroup(server.stdout(fs::File::create(&received).unwrap()).process_group(0).spawn().unwrap());
+    let _server = ProcessGroup(server.stdout(File::create(&received).unwrap()).process_group(0).spawn().unwrap());
     let file = format!("{ROOT}/deploy/examples/collector/compose.yaml");
     let mut command = machine.skep_command(&["stack", "deploy", "--resolve-image", "never", "-c", &file, "collector"]);
     CommandResult::of(command.envs([("LOG_HOST", "10.99.0.1"), ("LOG_PORT", "5140")]).output().unwrap()).ok();

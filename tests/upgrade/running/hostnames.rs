@@ -31,7 +31,6 @@ fn upgrade(machine: &mut Machine, stop: fn(&mut Machine)) {
 }
 
 #[test]
-#[ignore = "builds a release; `tests/run --all` runs it"]
 fn hostnames_survive_a_reboot_into_this_version_under_an_old_leader() {
     if !can_run() {
         return;
@@ -53,7 +52,6 @@ fn hostnames_survive_a_reboot_into_this_version_under_an_old_leader() {
 }
 
 #[test]
-#[ignore = "builds a release; `tests/run --all` runs it"]
 fn hostnames_survive_an_upgrade_that_restarts_nothing() {
     if !can_run() {
         return;
