@@ -79,7 +79,9 @@ impl Drop for ForkServerProcess {
     /// Killing the fork server is safe, because the fork server has no state, and shims do not
     /// depend on it.
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        // If the machine forbids the signal, the fork server ends when its connection closes.
+        if self.child.kill().is_ok() {
+            let _ = self.child.wait();
+        }
     }
 }
