@@ -5,10 +5,10 @@
 
 use std::fs;
 
-use super::machine::{on_each, skep, unpack, wait_for_rows};
+use super::machine::{open, open_worker, skep, unpack, wait_for_rows};
 use super::routes::wait_for_routes;
 use super::stored::assert_restored_answers;
-use super::{SINCE_0_2, SINCE_0_3, fixture, fixture_text};
+use super::{SINCE_0_2, SINCE_0_3, SINCE_0_5, fixture, fixture_text};
 use crate::support::{Machine, SOON, TestNetwork, can_run, wait_for};
 
 fn assert_old_snapshots_are_listed(machine: &Machine, release: &str) {
@@ -23,7 +23,12 @@ fn repository_of_a_release_is_listed_continued_and_restored() {
     if !can_run() {
         return;
     }
-    on_each(SINCE_0_2, |machine, release| {
+    for release in SINCE_0_2 {
+        let network = TestNetwork::new();
+        let Some(machine) = &open(&network, release) else { return };
+        // The worker keeps the default snapshots.
+        let worker = SINCE_0_5.contains(release).then(|| open_worker(&network, release));
+        worker.iter().for_each(|worker| worker.wait_until_ready(machine));
         wait_for_rows(machine, "ledger_books", "/pages", "the last rows");
         assert_old_snapshots_are_listed(machine, release);
         fs::write(machine.data_dir().join("volumes/ledger_pages/_data/rows"), "the new rows").unwrap();
@@ -41,7 +46,7 @@ fn repository_of_a_release_is_listed_continued_and_restored() {
         let first = fixture_text(release, "first-snapshot");
         skep(machine, &format!("volume snapshot restore --timeout 2m ledger_pages {}", first.trim())).ok();
         wait_for_rows(machine, "ledger_books", "/pages", "the first rows");
-    });
+    }
 }
 
 #[test]

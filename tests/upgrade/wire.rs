@@ -189,7 +189,7 @@ fn proto_files_are_compatible_with_the_last_release() {
 fn last_release_has_no_field_with_the_number_of_a_new_one() {
     let messages = Schema::of_last_release().messages;
     let fields = messages.values().flat_map(|message| &message.field);
-    let taken: Vec<_> = fields.filter(|it| (950..1000).contains(&it.number())).map(|it| it.name()).collect();
+    let taken: Vec<_> = fields.filter(|it| (300..350).contains(&it.number())).map(|it| it.name()).collect();
     assert!(taken.is_empty(), "{taken:?}");
 }
 

@@ -9,7 +9,7 @@ const COUNT_CLEAR: &str = "add table inet test; add chain inet test in { type fi
                            add rule inet test in iifname eth0 udp dport 4789 counter";
 
 /// Returns a manager and a worker that advertise public addresses, and also have private ones.
-fn public_swarm(options: &[&str]) -> Swarm {
+fn public_swarm(prepare: impl Fn(&mut Machine)) -> Swarm {
     let network = TestNetwork::new();
     let script = "ip addr add 203.0.113.1/24 dev br0; ip addr add 2001:db8::1/64 dev br0 nodad";
     CommandResult::of(network.run(&["sh", "-ec", script])).ok();
@@ -20,7 +20,7 @@ fn public_swarm(options: &[&str]) -> Swarm {
         );
         CommandResult::of(machine.run(&["sh", "-ec", &script])).ok();
         machine.address = format!("203.0.113.{host}");
-        machine.options.extend(options.iter().map(ToString::to_string));
+        prepare(machine);
     });
     swarm.machines.iter().for_each(|machine| machine.import_busybox("box"));
     swarm
@@ -56,7 +56,7 @@ fn internet_reaches_only_the_ports_that_are_meant_for_it() {
     if !can_run() {
         return;
     }
-    let mut swarm = public_swarm(&[]);
+    let mut swarm = public_swarm(|_| {});
     let file = shop("'5432:5432', '0.0.0.0:3306:3306', '2222:22', {published: 6379, target: 6379, mode: host}");
     let plan = stack(&swarm.machines[0], "plan", &file).out;
     assert!(
@@ -101,7 +101,12 @@ fn upgraded_swarm_moves_to_the_tunnel_when_it_works_and_keeps_its_connections() 
     if !can_run() {
         return;
     }
-    let mut swarm = public_swarm(&["--feature-level-max=7"]);
+    // Only a swarm from below level 8 has never chosen its encryption.
+    let old = crate::upgrade::running::build_last_release();
+    let mut swarm = public_swarm(|machine| {
+        machine.binary.clone_from(&old);
+        machine.options.push("--feature-level-max=7".to_owned());
+    });
     stack(&swarm.machines[0], "deploy", &shop("'5432:5432'")).ok();
     let block =
         "add chain inet test wall { type filter hook input priority 0; }; add rule inet test wall udp dport 4790 drop";
@@ -109,10 +114,11 @@ fn upgraded_swarm_moves_to_the_tunnel_when_it_works_and_keeps_its_connections() 
     for machine in &mut swarm.machines {
         machine.stop();
         machine.options.clear();
+        machine.binary = crate::support::SKEP.into();
         machine.start();
     }
     let [manager, worker] = &swarm.machines[..] else { unreachable!() };
-    wait_for("the level", SOON, || (crate::feature_levels::feature_level(manager) == 8).then_some(()));
+    wait_for("the level", SOON, || (crate::feature_levels::feature_level(manager) > 7).then_some(()));
     worker.wait_until_ready(manager);
     // Each line has more bytes than the MTU.
     let talk = "while sleep 0.2; do busybox printf '%3000s\\n' x; done | nc db 7 >/tmp/echo";
