@@ -95,11 +95,13 @@ fn volume_of_the_image_survives_an_upgrade_by_a_reboot() {
     }
     let network = TestNetwork::new();
     let mut machine = with_image(&network);
-    create(&machine, "--restart-delay 0s --mount dst=/scratch", &format!("touch /scratch/a; {DATABASE}")).ok();
+    create(&machine, "--restart-delay 0s --mount dst=/scratch", DATABASE).ok();
     wait_for_value("the first row", [0, 1], || rows(&machine));
     let volumes = machine.column(&["volume", "ls"], "{{.Mountpoint}}");
     machine.lose_power();
-    // Earlier versions do not label the volumes.
+    // Earlier versions have no claim on the scratch volume, so the node must not see its file in time to report it.
+    volumes.iter().for_each(|data| fs::write(format!("{data}/a"), "").unwrap());
+    // They do not label the volumes either.
     for record in volumes.iter().map(|data| format!("{data}/../volume.json")) {
         fs::write(&record, fs::read_to_string(&record).unwrap().replace("skep.kept.", "other.")).unwrap();
     }

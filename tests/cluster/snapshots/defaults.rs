@@ -61,8 +61,13 @@ fn advice_for_a_pause_that_is_too_long_leads_to_the_first_snapshot() {
     deploy(manager, script, "x-skep: {backup: {max_pause: 1ms}}");
 
     let lacks_copy = |problems: &String| problems.contains("There is no copy of volume shop_data");
-    let problems = wait_for("the problem", SOON, || Some(skep(manager, "problems").out).filter(lacks_copy));
-    assert_has(&problems, "max_pause=10s");
+    wait_for("the problem", SOON, || Some(skep(manager, "problems").out).filter(lacks_copy));
+    // On a busy machine, the freeze alone can take more than a millisecond, which is another failure.
+    let problems = wait_for("the advice", SOON, || {
+        skep(manager, "volume snapshot create shop_data").refused(1);
+        Some(skep(manager, "problems").out).filter(|problems| problems.contains("max_pause=10s"))
+    });
+    assert!(lacks_copy(&problems), "{problems}");
     for command in problems.split('`').filter_map(|part| part.strip_prefix("skep ")) {
         let words = skep_common::shell::words(command).unwrap();
         manager.skep(&Vec::from_iter(words.iter().map(String::as_str))).ok();
