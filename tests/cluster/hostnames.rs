@@ -50,7 +50,7 @@ pub(crate) fn kept_hostnames(manager: &Machine) -> [String; 5] {
 
 /// Moves the volume of `a_mq`, and waits until its task has followed.
 pub(crate) fn move_mq(manager: &Machine, to: &str) {
-    skep(manager, &format!("volume move a_mq --to {to}")).ok();
+    wait_for("the move", SOON, || skep(manager, &format!("volume move a_mq --to {to}")).ok_unless(&["try again"]));
     let list = ["service", "ps", "-f", "desired-state=running", "a_mq"];
     wait_for_value("the moved task", [to], || manager.column(&list, "{{.Node}}"));
 }

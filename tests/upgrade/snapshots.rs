@@ -38,8 +38,9 @@ fn repository_of_a_release_is_listed_continued_and_restored() {
         let exported = skep(machine, &format!("volume snapshot export ledger_pages {}", new.trim())).ok();
         assert!(exported.contains("the new rows"));
         let mut repositories = machine.column(&["volume", "snapshot", "ls", "ledger_pages"], "{{.Repository}}");
+        repositories.sort();
         repositories.dedup();
-        assert_eq!(repositories.len(), 1, "{repositories:?}");
+        assert_eq!(repositories.len(), 1 + worker.iter().count(), "one for each target: {repositories:?}");
         assert_old_snapshots_are_listed(machine, release);
         skep(machine, "volume snapshot check ledger_pages").ok();
 
