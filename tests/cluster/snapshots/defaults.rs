@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::{DATABASE, assert_has, file, read, skep, wait_for_start};
+use super::{DATABASE, file, read, skep, wait_for_start};
 use crate::support::swarm::Swarm;
 use crate::support::{Machine, SOON, can_run, wait_for, wait_for_value};
 
