@@ -4,10 +4,10 @@
 //! fits. A slow one shows nothing, because it also hashes, compresses and uploads. Then a rehearsal does the
 //! reads of the pause while the programs run, and measures them.
 //!
-//! The running programs compete with the rehearsal, but not with the pause. So the wait for a processor does
-//! not count. Their share of the disk is unknown, so data whose last pause has fitted gets more time.
+//! The running programs compete with the rehearsal, but not with the pause. Their share is unknown, so data whose last
+//! pause has fitted gets more time. The wait for a processor counts, because other programs also delay the pause.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
@@ -89,9 +89,9 @@ impl PauseOutlook<'_> {
 
     /// Reads the changed files for at most `patience`, and only counts the bytes of the rest.
     fn rehearse(&self, trees: &[(&FrozenTree, &WorkFolder)], patience: Duration) -> Result<Rehearsal<'_>> {
-        // The wait for a processor or a refused clone may be the cause of an overrun.
+        // A refused clone may be the cause of an overrun.
         let is_hopeful = !matches!(self.earlier, EarlierPause::Overran);
-        let mut rehearsal = Rehearsal::begin(self.job, patience, is_hopeful);
+        let mut rehearsal = Rehearsal::begin(self.job, patience);
         for (tree, work) in trees {
             let mut scratch = work.unnamed()?;
             let mut clones = CloneForecast::new(work, &mut scratch, is_hopeful)?;
@@ -115,11 +115,7 @@ impl PauseOutlook<'_> {
 struct Rehearsal<'a> {
     job: &'a Job,
     start: Instant,
-    /// The time that this thread had waited for a processor at the start. `None`: such waits count.
-    waited_before: Option<Duration>,
     patience: Duration,
-    /// The patience cannot end before this much time has passed. It saves most looks at the waits.
-    next_look: Duration,
     /// The time that was spent when the patience ended.
     stopped_after: Option<Duration>,
     /// The bytes that the pause must read.
@@ -129,13 +125,11 @@ struct Rehearsal<'a> {
 }
 
 impl<'a> Rehearsal<'a> {
-    fn begin(job: &'a Job, patience: Duration, excuses_waits: bool) -> Self {
+    fn begin(job: &'a Job, patience: Duration) -> Self {
         Self {
             job,
             start: Instant::now(),
-            waited_before: if excuses_waits { processor_wait() } else { None },
             patience,
-            next_look: patience,
             stopped_after: None,
             due_bytes: 0,
             read_bytes: 0,
@@ -143,18 +137,10 @@ impl<'a> Rehearsal<'a> {
         }
     }
 
-    fn spent(&self) -> Duration {
-        let waited = self.waited_before.and_then(|before| processor_wait()?.checked_sub(before));
-        self.start.elapsed().saturating_sub(waited.unwrap_or_default())
-    }
-
     fn is_stopped(&mut self) -> bool {
-        if self.stopped_after.is_none() && self.start.elapsed() >= self.next_look {
-            let spent = self.spent();
-            if spent >= self.patience {
-                self.stopped_after = Some(spent);
-            }
-            self.next_look = self.start.elapsed().saturating_add(self.patience.saturating_sub(spent));
+        let spent = self.start.elapsed();
+        if self.stopped_after.is_none() && spent >= self.patience {
+            self.stopped_after = Some(spent);
         }
         self.stopped_after.is_some()
     }
@@ -164,7 +150,7 @@ impl<'a> Rehearsal<'a> {
         let unread_bytes = self.due_bytes.saturating_sub(self.read_bytes);
         let reading = self.stopped_after.unwrap_or_default().as_micros();
         let rest = (reading * u128::from(unread_bytes)).checked_div(self.read_bytes.into()).unwrap_or(0);
-        self.spent().saturating_add(Duration::from_micros(rest.try_into().unwrap_or(u64::MAX)))
+        self.start.elapsed().saturating_add(Duration::from_micros(rest.try_into().unwrap_or(u64::MAX)))
     }
 
     /// Returns the bytes that the pause would copy to its spool.
@@ -242,12 +228,6 @@ impl CloneForecast {
 
 fn is_on_btrfs(file: &File) -> bool {
     fstatfs(file).is_ok_and(|disk| disk.f_type == BTRFS)
-}
-
-/// Returns how long this thread has waited for a processor. *Source:* the kernel's `sched-stats.rst`.
-fn processor_wait() -> Option<Duration> {
-    let text = fs::read_to_string("/proc/thread-self/schedstat").ok()?;
-    text.split_whitespace().nth(1)?.parse().ok().map(Duration::from_nanos)
 }
 
 /// Rounds an estimate up, so that it does not look exact.
