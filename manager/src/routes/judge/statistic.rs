@@ -29,6 +29,9 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 const ANSWERS_WANTED: u64 = 50;
 pub(super) const DOUBT_TIME_MAX: Duration = Duration::from_secs(60);
 
+/// A visitor who has waited needs this time for the next request, and an edge for reporting that it hangs.
+const NEXT_REQUEST_TIME: Duration = Duration::from_secs(4);
+
 /// A doubt without any answer ends after this time without a request.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
@@ -152,8 +155,8 @@ pub(super) struct RouteRequests {
     /// The times of the first and of the last failure of the new version.
     failed: Option<(Moment, Moment)>,
     answers_in_a_row: u64,
-    /// Whether a request is open that the old version would probably have answered by now.
-    pub(super) has_slow_request: bool,
+    /// The last time at which a request was open that the old version would probably have answered.
+    slow_request_at: Option<Moment>,
 }
 
 impl RouteRequests {
@@ -211,15 +214,21 @@ impl RouteRequests {
     }
 
     /// Adds an open request that the new version has left without a response for this time.
-    pub(super) fn add_waiting(&mut self, key: &str, silence: Duration) {
+    pub(super) fn add_waiting(&mut self, key: &str, silence: Duration, now: Moment) {
         let Some(path) = self.paths.get_mut(key).filter(|it| it.old_failures & 1 == 0) else { return };
         path.hanging += u64::from(silence >= path.longest + PATIENCE);
-        self.has_slow_request |= path.has_worked() && (silence > path.longest || !path.has_succeeded);
+        if path.has_worked() && (silence > path.longest || !path.has_succeeded) {
+            self.slow_request_at = Some(now);
+        }
+    }
+
+    /// Returns whether a slow request is open, or has just ended. It may have held up the only visitor.
+    pub(super) fn has_slow_request(&self, now: Moment) -> bool {
+        self.slow_request_at.is_some_and(|at| now < at + NEXT_REQUEST_TIME)
     }
 
     pub(super) fn forget_waiting(&mut self) {
         self.paths.values_mut().for_each(|path| path.hanging = 0);
-        self.has_slow_request = false;
     }
 
     /// Lets the warm-up begin again, because the failures so far have another cause.

@@ -122,7 +122,8 @@ impl ReleaseTrial {
         for route in &routes {
             verdicts.push((route.route.key(), self.by_probes(scope, route, now, orders)));
             verdicts.push((route.route.key(), self.by_visits(scope, route, now)));
-            let has_slow_request = self.visits.routes.get(&route.route.key()).is_some_and(|it| it.has_slow_request);
+            let requests = self.visits.routes.get(&route.route.key());
+            let has_slow_request = requests.is_some_and(|it| it.has_slow_request(now));
             if has_slow_request && scope.own.is_some_and(|own| own.id == route.service) {
                 orders.starts.extend(self.visits.starts.order(route, now));
             }
@@ -209,6 +210,7 @@ impl ReleaseTrial {
             Some(at) if self.visits.read_at < Some(at) => return Verdict::Waiting(TrialWait::Logs),
             settled_at => settled_at.unwrap_or(self.stage_since),
         };
+        let read_at = self.visits.read_at.unwrap_or(now);
         let Some(requests) = self.visits.routes.get_mut(&route.route.key()).filter(|_| is_judged) else {
             return Verdict::Passed;
         };
@@ -218,7 +220,7 @@ impl ReleaseTrial {
         match requests.proof() {
             Some(why) => Verdict::Regressed(why),
             None if requests.is_in_doubt(since, now) => Verdict::Waiting(TrialWait::Failures),
-            None if requests.has_slow_request && now < since + DOUBT_TIME_MAX => {
+            None if requests.has_slow_request(read_at) && now < since + DOUBT_TIME_MAX => {
                 Verdict::Waiting(TrialWait::SlowRequest)
             }
             None if is_behind_proxy && requests.lacks_requests() && now < since + 2 * SHORT_WAIT => {

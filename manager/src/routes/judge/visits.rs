@@ -35,6 +35,8 @@ pub(super) struct VisitLog {
     reading_since: Option<Moment>,
     pub(super) next_at: Moment,
     positions: BTreeMap<NodeId, u64>,
+    /// The end of the first reading.
+    baseline_at: Moment,
     /// The last reading before the first one that met the new version.
     new_since: Option<Moment>,
     pub(super) starts: TaskStarts,
@@ -91,6 +93,7 @@ impl VisitLog {
         records.sort_by_key(|record| record.time_ns);
         records.extend(replies.iter().flat_map(|(_, reply)| &reply.waiting));
         let Some(earlier) = std::mem::replace(&mut self.read_at, self.reading_since.take()) else {
+            self.baseline_at = now;
             return self.add_baseline(scope, records);
         };
         let side = if settled_at.is_some() { Some(Side::New) } else { scope.side(deaf, None) };
@@ -106,7 +109,13 @@ impl VisitLog {
             let is_open = record.status == 0;
             let is_beside_old = || scope.side(deaf, Some(service.id)) == Some(Side::Old);
             let (side, warm_up) = match record.spec_version {
-                0 if is_open && new_time.is_some_and(|time| duration > time + REPORT_DELAY_MAX) => continue,
+                0 if is_open && new_time.is_some_and(|time| duration > time + REPORT_DELAY_MAX) => {
+                    // It is no evidence. But a proxy may hold it since the old task has stopped, and with it a visitor.
+                    if duration < now.since(self.baseline_at) {
+                        self.routes.entry(route.key()).or_default().add_waiting(&key, Duration::ZERO, now);
+                    }
+                    continue;
+                }
                 0 => (side, settled_at.filter(|at| *at <= earlier).map(|_| PATIENCE)),
                 number if number == release_version(service) => (Some(Side::New), Some(Duration::ZERO)),
                 _ => (is_beside_old().then_some(Side::Old), None),
@@ -127,7 +136,7 @@ impl VisitLog {
                 None => Some(Duration::MAX),
             };
             if is_open {
-                requests.add_waiting(&key, duration.min(uptime.unwrap_or_default()));
+                requests.add_waiting(&key, duration.min(uptime.unwrap_or_default()), now);
             } else if let Some(answer) = answer_of(record)
                 && uptime.is_some()
             {

@@ -22,6 +22,8 @@ pub(super) struct SiteShape {
     pub(super) has_proxy: bool,
     /// The tasks run on another node than the one that the visitors enter.
     pub(super) is_remote: bool,
+    /// While no task is ready, the proxy needs this time to connect. Without one, it answers 502.
+    pub(super) stall: Option<Duration>,
 }
 
 /// The tasks at one time.
@@ -41,6 +43,7 @@ struct ModelAttempt {
     /// As in [`pb::RequestRecord::spec_version`].
     logged_version: u64,
     sent_at: Moment,
+    arrives_at: Moment,
 }
 
 struct ModelRequest {
@@ -152,6 +155,9 @@ impl ModelSite {
     fn attempt(&mut self, request: &ModelRequest, now: Moment) -> Option<ModelAttempt> {
         let has_old = self.tasks.running.contains_key(&OLD);
         let version = match self.tasks.ready[..] {
+            [] if let Some(stall) = self.shape.stall => {
+                return Some(ModelAttempt { version: NEW, logged_version: 0, sent_at: now, arrives_at: now + stall });
+            }
             _ if self.shape.has_proxy && has_old => OLD,
             [] => return None,
             [only] => only,
@@ -162,7 +168,8 @@ impl ModelSite {
             }
         };
         let has_versions = self.tasks.has_versions && has_old && !self.shape.has_proxy;
-        Some(ModelAttempt { version, logged_version: if has_versions { version } else { 0 }, sent_at: now })
+        let logged_version = if has_versions { version } else { 0 };
+        Some(ModelAttempt { version, logged_version, sent_at: now, arrives_at: now })
     }
 
     /// Returns the record of a request that ends at this time.
@@ -172,6 +179,7 @@ impl ModelSite {
         }
         let version = request.attempt.as_ref().map(|it| it.version).filter(|it| self.tasks.running.contains_key(it));
         let answer = match version {
+            _ if request.attempt.as_ref().is_some_and(|it| now < it.arrives_at) => None,
             Some(version) => shop_answer(self.bug_of(version), &request.line),
             None if self.shape.has_proxy => return Some(self.record(request, 502, now)),
             None => {

@@ -17,7 +17,7 @@ const STEP: Duration = Duration::from_millis(100);
 
 /// The times that a task needs to become ready and to stop, and the default monitor time.
 const START_TIME: Duration = Duration::from_secs(2);
-const STOP_TIME: Duration = Duration::from_secs(1);
+const STOP_TIME: Duration = Duration::from_secs(3);
 const MONITOR_TIME: Duration = Duration::from_secs(5);
 
 /// A release that takes longer has no verdict.
@@ -133,12 +133,19 @@ impl PlayedRelease {
 
 #[test]
 fn bad_releases_are_rolled_back_or_named_and_good_ones_stay() {
-    let shapes = [(false, false), (false, true), (true, false), (true, true)];
+    // Linux repeats the first packet of a connection after 1, 3, 7 and 15 seconds.
+    let stalls = [3, 7, 15].map(|seconds| (true, Some(Duration::from_secs(seconds))));
+    let fronts = [[(false, None), (true, None)].as_slice(), &stalls].concat();
+    let shapes = Vec::from_iter(
+        fronts
+            .into_iter()
+            .flat_map(|(has_proxy, stall)| [false, true].map(|is_remote| SiteShape { has_proxy, is_remote, stall })),
+    );
     let mut wrong = Vec::new();
     for (bug, visitor, code, text) in TABLE {
-        for (has_proxy, is_remote) in shapes {
+        for &shape in &shapes {
             for starts_first in [true, false] {
-                let shape = SiteShape { has_proxy, is_remote };
+                let has_proxy = shape.has_proxy;
                 let release = PlayedRelease::new(ModelSite::new(shape, bug, visitor), has_proxy);
                 let (found, output) = release.play(starts_first, has_proxy).map_or_else(|why| (3, why), |it| (0, it));
                 if found != code || !output.contains(text) {
