@@ -95,7 +95,10 @@ fn daemon_tells_the_truth_about_backups_and_keeps_secrets() {
 
 fn volume_is_not_stored_in_itself(machine: &Machine) {
     assert_eq!(skep(machine, "backup-target ls -q").ok(), "");
-    let folder = machine.data_dir().join("volumes/shop_data/_data/bucket");
+    let volume = machine.data_dir().join("volumes/shop_data/_data");
+    // The target would otherwise create the volume's folder before the node does.
+    wait_for_value("the first write", true, || volume.join("rows").exists());
+    let folder = volume.join("bucket");
     skep(machine, &format!("backup-target add inner {} --check-days 90", folder.display())).ok();
     wait_for("the problem", SOON, || skep(machine, "problems").out.find("inner is stored in the swarm itself"));
     assert_eq!(skep(machine, "volume snapshot ls -q").ok(), "");
