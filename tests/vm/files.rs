@@ -1,7 +1,7 @@
 //! Finds the files of the virtual machine, or reports which one is missing.
 
 use std::env;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -173,13 +173,22 @@ pub(crate) fn skep() -> TempPath {
     stripped("strip", env::var_os("SKEP_TEST_BINARY").unwrap_or(env!("CARGO_BIN_EXE_skep").into()))
 }
 
+/// Returns a small program for the image `skep/hello`. The emulator needs minutes to hash the whole binary on a busy host.
+pub(crate) fn hello() -> TempPath {
+    output_of(in_repository(cargo()).args(["build", "--locked", "--example", "hello"]));
+    stripped("strip", Path::new(env!("CARGO_BIN_EXE_skep")).with_file_name("examples/hello"))
+}
+
+fn cargo() -> OsString {
+    env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
+}
+
 /// Builds the runtime's container tests if necessary, and returns the path of their binary. The
 /// build selects the whole workspace, because selecting one crate would change the Cargo features
 /// and recompile everything.
 pub(crate) fn container_tests() -> PathBuf {
-    let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let arguments = ["test", "--workspace", "--locked", "--test", "containers", "--no-run", "--message-format=json"];
-    let messages = output_of(in_repository(cargo).args(arguments));
+    let messages = output_of(in_repository(cargo()).args(arguments));
     let mut built = messages.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     let executable = built.find_map(|message| {
         // Select the test binary by its source path, because the engine has one with the same name.

@@ -57,13 +57,14 @@ fn assert_all_passed(transcript: &Transcript) {
 #[test]
 fn limits_and_a_service_work_on_cgroup_v2() {
     let Some(files) = VmFiles::find() else { return };
-    let (containers, skep) = (files::container_tests(), files::skep());
+    let (containers, skep, hello) = (files::container_tests(), files::skep(), files::hello());
     let (names, last) = ([&CGROUP_TESTS[..], &["pause", "usage"]].concat().join(" "), "published_port_serves_a_page");
     let script = format!(
         "for name in {names}; do SKEP_TEST_EMULATED=1 containers $name </dev/null 2>&1; done\n\
+         export SKEP_TEST_HELLO=/bin/hello\n\
          last_test={last}\n{PRODUCT}"
     );
-    let programs = &[("containers", containers.as_path()), ("skep", &*skep)];
+    let programs = &[("containers", containers.as_path()), ("skep", &*skep), ("hello", &*hello)];
     let transcript = machine::run(&files, &Guest { name: "short", programs, script: &script, disk: None });
     assert_all_passed(&transcript);
     let results = transcript.results();
