@@ -94,7 +94,8 @@ fn check_starts_a_container_and_leaves_nothing_behind() {
     let network = TestNetwork::new();
     let check = [SKEP, "system", "check", "--config", "/dev/null", "-f", "{{.Check}} {{.Status}} {{.Problem}}"];
     // The check names its cgroup after its process.
-    let output = network.run(&[&["sh", "-c", "echo $$; exec \"$@\"", "-"], &check[..]].concat());
+    let script = "echo $(stat -Lc %i /proc/self/ns/pid)-$$; exec \"$@\"";
+    let output = network.run(&[&["sh", "-c", script, "-"], &check[..]].concat());
     let said = CommandResult::of(output).ok();
     assert!(said.contains("container ok"), "{said}");
     let name = format!("skep-check-{}", said.lines().next().unwrap());

@@ -4,6 +4,7 @@
 //! mount namespace. It has its own cgroup and its own AppArmor profiles, and removes them at the end.
 
 use std::net::Ipv4Addr;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,7 +95,9 @@ fn enter_scratch(program: &Path) -> io::Result<&'static Path> {
 }
 
 fn open(scratch: &Path, program: &Path, shim_word: &str) -> Result<Arc<Runtime>, TrialError> {
-    let name = format!("skep-check-{}", std::process::id());
+    // Nodes in containers share the cgroups of their machine, but not the numbers of their processes.
+    let namespace = fs::metadata("/proc/self/ns/pid")?.ino();
+    let name = format!("skep-check-{namespace}-{}", std::process::id());
     let layer = scratch.join("layer");
     fs::create_dir(&layer)?;
     let image = Image {
