@@ -8,6 +8,7 @@ mod image_volumes;
 mod last_use;
 mod overlap;
 mod replacements;
+mod scripts;
 mod slots;
 mod writers;
 
