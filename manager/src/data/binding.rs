@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use skep_proto::model::{
-    Availability, DataKind, DataMount, DesiredState, Moment, NodeId, NodeState, Revision, Service, Slot, Task, TaskId,
+    Availability, DataKind, DesiredState, Moment, Node, NodeId, NodeState, Revision, Service, Slot, Task, TaskId,
     TaskState,
 };
 
@@ -47,33 +47,46 @@ fn never_ran(task: &Task) -> bool {
 
 /// Returns the node on which a task may have written data.
 pub(super) fn used_node(task: &Task) -> Option<NodeId> {
-    task.node.filter(|_| task.status.state >= TaskState::Assigned && !never_ran(task))
+    let may_have_run = task.status.state >= TaskState::Assigned && !never_ran(task);
+    if may_have_run { task.node } else { None }
+}
+
+/// Returns whether a task has a node, and must go on running there.
+pub(super) fn is_placed(task: &Task) -> bool {
+    task.is_live() && task.holds_resources()
 }
 
 /// Returns the first tie to data on a disk, with the node that has it or has had it last.
 fn local_tie<'t, 'a>(ties: &'t [DataTie<'a>]) -> Option<(NodeId, &'t DataTie<'a>)> {
-    ties.iter().find_map(|tie| match tie.cause {
-        TieCause::Claim(claim) | TieCause::HandsOver(claim) if !claim.is_shared => {
-            Some((tie.nodes.first().copied().unwrap_or(claim.node), tie))
+    for tie in ties {
+        if let TieCause::Claim(claim) | TieCause::HandsOver(claim) = tie.cause
+            && !claim.is_shared
+        {
+            let node = tie.nodes.first().copied().unwrap_or(claim.node);
+            return Some((node, tie));
         }
-        _ => None,
-    })
+    }
+    None
 }
 
 impl State {
     /// Returns the slot of a service with at most one replica.
     #[must_use]
     pub(crate) fn only_slot(&self, service: &Service) -> Slot {
-        let stays = |task: &&Task| task.desired != DesiredState::Remove;
-        let occupied = self.tasks_of(service.id).find(stays).map(|task| task.slot);
-        occupied.or_else(|| self.slots_by_data_age(service).first().copied()).unwrap_or(Slot::Replica(1))
+        if let Some(staying) = self.tasks_of(service.id).find(|task| task.desired != DesiredState::Remove) {
+            return staying.slot;
+        }
+        self.slots_by_data_age(service).first().copied().unwrap_or(Slot::Replica(1))
     }
 
     /// Like [`Self::only_slot`], also before a scale-down to one replica, which keeps the oldest copy.
     pub(super) fn remaining_slot(&self, service: &Service) -> Slot {
-        let oldest =
-            if service.spec.mode.is_single() { None } else { self.slots_by_data_age(service).first().copied() };
-        oldest.unwrap_or_else(|| self.only_slot(service))
+        if !service.spec.mode.is_single()
+            && let Some(oldest) = self.slots_by_data_age(service).first()
+        {
+            return *oldest;
+        }
+        self.only_slot(service)
     }
 
     /// Returns the node on which a waiting task must run because the data of its slot is there.
@@ -81,7 +94,8 @@ impl State {
     pub fn volume_binding(&self, service: &Service, task: &Task) -> Option<VolumeBinding> {
         let view = DataView::of(self, service, service.revision_of(task)?);
         let ties = view.ties(task.slot);
-        if let Some((node, tie)) = local_tie(&ties).filter(|_| matches!(task.slot, Slot::Replica(_))) {
+        let is_replica = matches!(task.slot, Slot::Replica(_));
+        if is_replica && let Some((node, tie)) = local_tie(&ties) {
             return Some(VolumeBinding { node, ends_at: view.end_of(tie, task.meta.created_at) });
         }
         let (node, _) = view.home(task.slot, task.replaces)?;
@@ -92,8 +106,11 @@ impl State {
     /// a node.
     #[must_use]
     pub(crate) fn only_node(&self, service: &Service, task: &Task, now: Moment) -> Option<NodeId> {
-        let bound = || self.volume_binding(service, task).filter(|binding| binding.holds(now));
-        task.node.or_else(|| bound().map(|binding| binding.node))
+        if task.node.is_some() {
+            return task.node;
+        }
+        let binding = self.volume_binding(service, task)?;
+        if binding.holds(now) { Some(binding.node) } else { None }
     }
 }
 
@@ -107,71 +124,116 @@ impl DataView<'_> {
         if let Some((node, tie)) = local_tie(&ties) {
             return Some((node, tie.source.clone()));
         }
-        let is_unclaimed_data = |mount: &DataMount| {
-            self.data_targets().any(|(it, _)| it == *mount) && self.own_claim(mount, slot).is_none()
-        };
-        let owned = self.task.owned_mounts(self.spec.mode).filter(is_unclaimed_data);
-        let mut sources: Vec<String> = owned.map(|mount| mount.source_of(self.id, self.spec, number)).collect();
-        sources.retain(|source| ties.iter().all(|tie| tie.source != *source));
+        let sources = self.unclaimed_sources(number, &ties);
         if sources.is_empty() {
             return None;
         }
-        let mut nodes = Vec::from_iter(self.last_node(slot, replaced));
-        if nodes.first().is_some_and(|node| self.state.node(*node).is_none()) {
-            nodes.splice(..0, sources.iter().find_map(|source| self.rejoined_node(source)));
+        for node in self.possible_homes(slot, replaced, &sources) {
+            let has_old_copy = sources.iter().any(|source| self.kind(node, source) == Some(DataKind::Old));
+            if has_old_copy {
+                continue;
+            }
+            if let Some(source) = sources.iter().find(|source| self.is_bound_by(source, slot, node)) {
+                return Some((node, source.clone()));
+            }
+        }
+        None
+    }
+
+    /// Returns the sources that a replica owns, and for which it has neither a claim nor a tie.
+    fn unclaimed_sources(&self, number: u32, ties: &[DataTie<'_>]) -> Vec<String> {
+        let mut sources = Vec::new();
+        for mount in self.task.owned_mounts(self.spec.mode) {
+            if !self.is_data(&mount) || self.own_claim(&mount, Slot::Replica(number)).is_some() {
+                continue;
+            }
+            let source = mount.source_of(self.id, self.spec, number);
+            let is_tied = ties.iter().any(|tie| tie.source == source);
+            if !is_tied {
+                sources.push(source);
+            }
+        }
+        sources
+    }
+
+    /// Returns the nodes on which a slot may have left these sources, the most likely one first.
+    fn possible_homes(&self, slot: Slot, replaced: Option<TaskId>, sources: &[String]) -> Vec<NodeId> {
+        let mut nodes = Vec::new();
+        if let Some(last) = self.last_node(slot, replaced) {
+            let is_removed = self.state.node(last).is_none();
+            if is_removed {
+                nodes.extend(sources.iter().find_map(|source| self.rejoined_node(source)));
+            }
+            nodes.push(last);
         }
         // `needs.rs` finds the data of a new single replica, because it may be on several nodes.
         if self.task.has_slot_data() {
-            nodes.extend(sources.iter().find_map(|source| self.local_holders(source).find(|node| self.allows(*node))));
+            nodes.extend(sources.iter().find_map(|source| self.allowed_holder(source)));
         }
-        nodes.into_iter().find_map(|node| {
-            let is_old = sources.iter().any(|source| self.kind(node, source) == Some(DataKind::Old));
-            let source = sources.iter().find(|source| !is_old && self.is_bound_by(source, slot, node))?;
-            Some((node, source.clone()))
-        })
+        nodes
     }
 
     /// Returns the home of a service that has at most one replica.
     #[must_use]
     pub(crate) fn only_home(&self) -> Option<(NodeId, String)> {
-        let service = self.state.service(self.id).filter(|_| self.spec.mode.is_single())?;
+        if !self.spec.mode.is_single() {
+            return None;
+        }
+        let service = self.state.service(self.id)?;
         self.home(self.state.remaining_slot(service), None)
     }
 
     /// Returns the node on which the last task of a slot may have used its data.
     fn last_node(&self, slot: Slot, replaced: Option<TaskId>) -> Option<NodeId> {
         let service = self.state.service(self.id)?;
-        let has_data = |task: &&Task| service.revision_of(task).is_some_and(|it| is_tied_to_data(service, it));
+        if let Some(previous) = self.previous_task(slot, replaced)
+            && let Some(revision) = service.revision_of(previous)
+            && is_tied_to_data(service, revision)
+        {
+            return used_node(previous);
+        }
+        self.state.recorded_node(service, slot)
+    }
+
+    /// Returns the replaced task if it has used a node, or else the last such task that stays in the slot.
+    fn previous_task(&self, slot: Slot, replaced: Option<TaskId>) -> Option<&Task> {
+        if let Some(task) = replaced.and_then(|id| self.state.task(id))
+            && used_node(task).is_some()
+        {
+            return Some(task);
+        }
         let stays = |task: &&Task| used_node(task).is_some() && task.desired != DesiredState::Remove;
-        let replaced = replaced.and_then(|id| self.state.task(id)).filter(|task| used_node(task).is_some());
-        let previous = replaced.or_else(|| self.state.slot(service.id, slot).filter(stays).last());
-        previous.filter(has_data).and_then(used_node).or_else(|| self.state.recorded_node(service, slot))
+        self.state.slot(self.id, slot).filter(stays).last()
     }
 
     /// Returns whether a source binds a slot to a node that the slot has used.
     fn is_bound_by(&self, source: &str, slot: Slot, node: NodeId) -> bool {
+        if self.is_shared(source, Some(node)) {
+            return false;
+        }
+        if self.kind(node, source) != Some(DataKind::Missing) {
+            return true;
+        }
         // The node's report on a new source can arrive after the end of the task.
-        let is_unreported = || {
-            let is_there = |task: &Task| used_node(task) == Some(node) && self.is_mounted_by(task, source);
-            self.state.slot(self.id, slot).any(is_there) && !self.local_holders(source).any(|other| self.allows(other))
-        };
-        !self.is_shared(source, Some(node)) && (self.kind(node, source) != Some(DataKind::Missing) || is_unreported())
+        let has_used_it_there = |task: &Task| used_node(task) == Some(node) && self.is_mounted_by(task, source);
+        self.state.slot(self.id, slot).any(has_used_it_there) && self.allowed_holder(source).is_none()
     }
 
     /// Returns the node that may be a removed node's machine: it has joined after the creation of the
     /// service, and has the source. Older nodes can only have an outdated copy.
     fn rejoined_node(&self, source: &str) -> Option<NodeId> {
         let created_at = self.state.service(self.id)?.meta.created_at;
-        let nodes = self.local_holders(source).filter_map(|node| self.state.node(node));
-        nodes.filter(|node| node.meta.created_at > created_at).max_by_key(|node| node.meta.created_at).map(|it| it.id)
+        let holders = self.local_holders(source).filter_map(|node| self.state.node(node));
+        let newest = holders.max_by_key(|node| node.meta.created_at)?;
+        if newest.meta.created_at > created_at { Some(newest.id) } else { None }
     }
 
     /// Returns whether a task of any service mounts a source.
     pub(crate) fn is_mounted_by(&self, task: &Task, source: &str) -> bool {
         let Some(service) = self.state.service(task.service) else { return false };
+        let Some(revision) = service.revision_of(task) else { return false };
         let slot = if let Slot::Replica(number) = task.slot { number } else { 0 };
-        let mut mounts = service.revision_of(task).into_iter().flat_map(|revision| revision.task.data_mounts());
-        mounts.any(|mount| mount.source_of(service.id, &service.spec, slot) == source)
+        revision.task.data_mounts().any(|mount| mount.source_of(service.id, &service.spec, slot) == source)
     }
 
     /// Returns the time at which a task stops waiting for the data on a node. Returns `None` if the
@@ -179,16 +241,26 @@ impl DataView<'_> {
     pub(super) fn gives_up_at(&self, node: NodeId, waits_since: Moment) -> Option<Moment> {
         let after = self.task.placement.volume_move_after?;
         let Some(node) = self.state.node(node) else { return Some(end_of_wait(waits_since, after)) };
-        let down_since = (node.status.state == NodeState::Down).then_some(node.status.since);
+        let away_since = self.away_since(node, after)?;
+        Some(end_of_wait(away_since.max(waits_since), after))
+    }
+
+    /// Returns the time since which a node is away for a task that waits `move_after` for its data.
+    fn away_since(&self, node: &Node, move_after: Duration) -> Option<Moment> {
+        let status = &node.status;
+        if status.state == NodeState::Down {
+            return Some(status.since.min(status.drained_since.unwrap_or(status.since)));
+        }
+        if status.drained_since.is_some() {
+            return status.drained_since;
+        }
         let is_closed = match node.spec.availability {
             Availability::Active => false,
-            Availability::Pause => after.is_zero() && !self.task.has_slot_data(),
+            Availability::Pause => move_after.is_zero() && !self.task.has_slot_data(),
             Availability::Drain => true,
         };
         // The time of a label change is not stored. The node's last change is never earlier, so the
         // task never gives up its data too soon.
-        let changed_at = (is_closed || !self.task.placement.allows(node)).then_some(node.meta.updated_at);
-        let away_since = down_since.into_iter().chain(node.status.drained_since).min().or(changed_at)?;
-        Some(end_of_wait(away_since.max(waits_since), after))
+        if is_closed || !self.task.placement.allows(node) { Some(node.meta.updated_at) } else { None }
     }
 }

@@ -1,6 +1,6 @@
 //! Finds the known databases. On shared storage, a second server must not start while the first one may still run.
 
-use skep_proto::model::{DataKind, DataMount, Mode, Task};
+use skep_proto::model::{DataKind, Mode, NodeId, Slot, Task};
 
 use super::DataView;
 use super::losses::is_on_server;
@@ -14,17 +14,15 @@ impl State {
 
     /// Returns whether a task writes a known database on shared storage, and its spec sets no end to the wait for it.
     pub(crate) fn writes_shared_database(&self, task: &Task) -> bool {
-        let Some((service, node)) = self.service(task.service).zip(task.node) else { return false };
-        let Some(view) = service.revision_of(task).map(|it| DataView::of(self, service, it)) else { return false };
-        let is_database = |path: &str| view.task.container.has_database_at(path) && !view.is_cache(path);
-        let is_shared = |(mount, path): (DataMount, &str)| {
-            is_database(path) && view.kind(node, &view.source_on(&mount, task.slot, node, "")) == Some(DataKind::Shared)
-        };
-        matches!(view.spec.mode, Mode::Replicated { .. })
-            && !view.task.is_single_writer()
-            && !view.may_leave_data()
-            && (view.task.writable_mounts().any(|it| is_on_server(it) && is_database(&it.target))
-                || view.data_targets().filter(|(mount, _)| mount.is_written).any(is_shared))
+        let Some(service) = self.service(task.service) else { return false };
+        let Some(node) = task.node else { return false };
+        let Some(revision) = service.revision_of(task) else { return false };
+        let view = DataView::of(self, service, revision);
+        let is_replicated = matches!(view.spec.mode, Mode::Replicated { .. });
+        if !is_replicated || view.task.is_single_writer() || view.may_leave_data() {
+            return false;
+        }
+        view.has_database_on_server() || view.has_database_on_shared_source(task.slot, node)
     }
 }
 
@@ -33,6 +31,29 @@ impl DataView<'_> {
     pub(crate) fn runs_database(&self) -> bool {
         let mounted = self.task.writable_mounts().map(|it| it.target.as_str());
         let mut paths = mounted.chain(self.image_volumes().into_iter().map(|(_, path)| path));
-        !self.spec.mode.is_job() && paths.any(|path| self.task.container.has_database_at(path) && !self.is_cache(path))
+        !self.spec.mode.is_job() && paths.any(|path| self.keeps_database_at(path))
+    }
+
+    /// Returns whether a path in the container has the files of a known database, and is no cache.
+    fn keeps_database_at(&self, path: &str) -> bool {
+        self.task.container.has_database_at(path) && !self.is_cache(path)
+    }
+
+    /// Returns whether the tasks write a database to a volume with the options of a file server.
+    fn has_database_on_server(&self) -> bool {
+        self.task.writable_mounts().any(|mount| is_on_server(mount) && self.keeps_database_at(&mount.target))
+    }
+
+    /// Returns whether a slot writes a database to a source that its node has reported as shared.
+    fn has_database_on_shared_source(&self, slot: Slot, node: NodeId) -> bool {
+        for (mount, path) in self.data_targets() {
+            if mount.is_written && self.keeps_database_at(path) {
+                let source = self.source_on(&mount, slot, node, "");
+                if self.kind(node, &source) == Some(DataKind::Shared) {
+                    return true;
+                }
+            }
+        }
+        false
     }
 }

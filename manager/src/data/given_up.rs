@@ -10,6 +10,7 @@ use skep_proto::model::{DesiredState, NodeId, ServiceId, Slot, Task};
 use skep_proto::pb::BackupTargetMode;
 
 use super::DataClaim;
+use super::binding::is_placed;
 use crate::store::{Change, State};
 
 /// Returns the change that stops a task.
@@ -24,7 +25,11 @@ impl State {
 
     /// Returns whether a claim is from an earlier epoch, in which a user has later given up its copy.
     pub(crate) fn is_given_up(&self, claim: &DataClaim) -> bool {
-        let Some(id) = claim.mark.id.filter(|_| claim.epoch < self.epoch_of_claims()) else { return false };
+        let is_restored = claim.epoch < self.epoch_of_claims();
+        if !is_restored {
+            return false;
+        }
+        let Some(id) = claim.mark.id else { return false };
         let holders = self.data_holders(&claim.source).filter_map(|(node, _)| self.node(node));
         let mut choices = holders.filter_map(|node| node.description.data.marks.given_up.get(&id));
         choices.any(|chosen| *chosen > (claim.epoch, claim.since))
@@ -38,12 +43,15 @@ impl State {
         }
         let sources = self.node(node).into_iter().flat_map(|node| node.description.data.marks.sources.keys());
         let others = sources.flat_map(|source| self.claims().of_replicas(source));
-        let given_up = |claim: &DataClaim| {
-            let id = claim.replaces?;
+        let mut given_up = CopyEvents::new();
+        for claim in others.chain(self.claims().on_node(node)) {
+            let Some(id) = claim.replaces else { continue };
             let is_used = self.claims().on_source(&claim.source).any(|other| other.mark.id == Some(id));
-            (!is_used).then_some((id, (claim.epoch, claim.since)))
-        };
-        others.chain(self.claims().on_node(node)).filter_map(given_up).collect()
+            if !is_used {
+                given_up.insert(id, (claim.epoch, claim.since));
+            }
+        }
+        given_up
     }
 
     /// Stops the tasks that restored managers have placed before they heard of a user's choice.
@@ -55,7 +63,7 @@ impl State {
     /// Returns the changes that stop the placed tasks of these slots.
     pub(super) fn stop_tasks_of(&self, slots: impl Iterator<Item = (ServiceId, Slot)>) -> Vec<Change> {
         let tasks = BTreeSet::from_iter(slots).into_iter().flat_map(|(service, slot)| self.slot(service, slot));
-        tasks.filter(|task| task.is_live() && task.holds_resources()).map(stop_task).collect()
+        tasks.filter(|task| is_placed(task)).map(stop_task).collect()
     }
 
     /// Returns the copies whose newest claim is from an earlier epoch.

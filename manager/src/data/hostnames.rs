@@ -16,11 +16,13 @@ impl State {
     /// Returns the task whose hostname a task keeps, or `None` if its spec or its node decides.
     pub(crate) fn task_named_after(&self, task: &Task) -> Option<TaskId> {
         let service = self.service(task.service)?;
-        let first = self.slot_named_after(&service.spec.name.folded(), task.slot).filter(|first| *first != task.id)?;
+        let first = self.slot_named_after(&service.spec.name.folded(), task.slot)?;
         let revision = service.revision_of(task)?;
-        let keeps_it =
-            revision.task.container.hostname.is_empty() && DataView::of(self, service, revision).writes_data();
-        keeps_it.then_some(first)
+        let spec_has_hostname = !revision.task.container.hostname.is_empty();
+        if first == task.id || spec_has_hostname {
+            return None;
+        }
+        if DataView::of(self, service, revision).writes_data() { Some(first) } else { None }
     }
 
     /// Returns the task whose hostname the claims of a slot record.
@@ -31,11 +33,15 @@ impl State {
 
     /// Returns the task whose hostname a claim must record.
     pub(super) fn due_named_after(&self, claim: &DataClaim) -> Option<TaskId> {
-        let reported = || {
-            let number = if let Slot::Replica(number) = claim.slot { number } else { 0 };
-            self.node(claim.node)?.description.data.marks.named_after.get(&replica_key(&claim.service, number)).copied()
-        };
-        claim.named_after.or_else(|| self.slot_named_after(&claim.service, claim.slot)).or_else(reported)
+        if claim.named_after.is_some() {
+            return claim.named_after;
+        }
+        if let Some(first) = self.slot_named_after(&claim.service, claim.slot) {
+            return Some(first);
+        }
+        let reported = &self.node(claim.node)?.description.data.marks.named_after;
+        let number = if let Slot::Replica(number) = claim.slot { number } else { 0 };
+        reported.get(&replica_key(&claim.service, number)).copied()
     }
 }
 
@@ -43,11 +49,16 @@ impl DataView<'_> {
     /// Returns whether this is the removed service of a claim under a new name: it has the same image, and writes all
     /// data of the slot at the same paths. No other service can then take the hostname too.
     pub(super) fn is_renamed_from(&self, old: &DataClaim) -> bool {
-        let is_written = |claim: &DataClaim| {
-            self.written_targets()
-                .any(|(mount, target)| self.is_mount_of(&mount, claim) && is_same_path(target, &claim.target))
-        };
+        if old.is_abandoned() || old.image != repository_of(self.spec) {
+            return false;
+        }
         let mut used = self.state.claims().of_slot(&old.service, old.slot).filter(|claim| !claim.is_abandoned());
-        !old.is_abandoned() && old.image == repository_of(self.spec) && used.all(is_written)
+        used.all(|claim| self.writes_at_same_path(claim))
+    }
+
+    /// Returns whether the tasks write the source of a claim at the path of that claim.
+    fn writes_at_same_path(&self, claim: &DataClaim) -> bool {
+        let mut written = self.written_targets();
+        written.any(|(mount, target)| self.is_mount_of(&mount, claim) && is_same_path(target, &claim.target))
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use skep_proto::model::data_mark::{DataContent, DataMark};
-use skep_proto::model::{DataKind, Mode, Node, NodeId, NodeState, Service, Slot};
+use skep_proto::model::{DataKind, Mode, Moment, Node, NodeId, NodeState, Service, Slot};
 use skep_proto::pb;
 
 use super::{DataClaim, DataView};
@@ -12,8 +12,35 @@ use crate::store::State;
 /// Returns the mark that a node has reported for a source, or `None` if it is unknown.
 pub(crate) fn mark_on(node: &Node, source: &str) -> Option<DataMark> {
     let data = &node.description.data;
+    if let Some(mark) = data.marks.sources.get(source) {
+        return Some(*mark);
+    }
     let is_missing = data.kind(source) == Some(DataKind::Missing);
-    data.marks.sources.get(source).copied().or(is_missing.then(DataMark::default))
+    if is_missing { Some(DataMark::default()) } else { None }
+}
+
+/// Returns the generation of the copy that a node has reported for a source, or 0.
+fn generation_on(node: &Node, source: &str) -> u32 {
+    mark_on(node, source).map_or(0, |mark| mark.generation)
+}
+
+/// Sorts the nodes that may have got the data of a claim. The greatest one has it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HeirRank {
+    generation: u32,
+    /// The clock can go back, so the time of the join alone does not find the present node of a machine.
+    is_up: bool,
+    joined_at: Moment,
+}
+
+impl HeirRank {
+    fn of(node: &Node, source: &str) -> Self {
+        Self {
+            generation: generation_on(node, source),
+            is_up: node.status.state != NodeState::Down,
+            joined_at: node.meta.created_at,
+        }
+    }
 }
 
 /// Returns whether a node has the data of a claim, or `None` if the node has not said so.
@@ -22,6 +49,22 @@ fn has_data(node: &Node, claim: &DataClaim) -> Option<bool> {
         return Some(false);
     }
     mark_on(node, &claim.source).map(|mark| mark.satisfies(claim.mark))
+}
+
+/// Returns whether a node has said that it does not have the data of a claim.
+fn lacks_data(node: &Node, claim: &DataClaim) -> bool {
+    has_data(node, claim) == Some(false)
+}
+
+/// Returns whether no two slots of a service mount the same name on one node.
+fn has_copy_per_slot(service: &Service) -> bool {
+    let spec = &service.spec;
+    spec.mode.is_single() || spec.mode.is_global() || spec.task.has_slot_data()
+}
+
+/// Returns whether the slots of a service wait for their data without a time limit.
+fn waits_forever(service: &Service) -> bool {
+    !service.spec.mode.is_global() && service.spec.task.placement.volume_move_after.is_none()
 }
 
 /// Returns the number of slots of a replicated service. A service without replicas will return.
@@ -37,27 +80,45 @@ impl State {
     /// counts with its last report.
     pub(crate) fn nodes_with_data(&self, claim: &DataClaim) -> BTreeSet<NodeId> {
         // A node that cannot say what it has checks the identity itself before it starts a task.
-        let home = self.node(claim.node).filter(|node| has_data(node, claim) != Some(false));
-        let home = home.map(|node| node.id);
-        let may_have_heir = claim.mark.id.is_some() || (claim.is_assumed() && self.node(claim.node).is_none());
-        if !may_have_heir || matches!(claim.slot, Slot::Node(_)) {
+        let home = self.node(claim.node).filter(|node| !lacks_data(node, claim)).map(|node| node.id);
+        if !self.may_be_on_other_nodes(claim) {
             return home.into_iter().collect();
         }
-        let holders = self.data_holders(&claim.source).filter(|(_, kind)| claim.mark.id.is_some() || kind.is_local());
-        let holders = holders.filter_map(|(node, _)| self.node(node));
-        let holders = holders.filter(|node| has_data(node, claim).unwrap_or(claim.is_assumed()));
+        let holders = self.holders_of(claim);
         if claim.is_shared {
             return holders.map(|node| node.id).chain(home).collect();
         }
-        let generation = |node: &Node| mark_on(node, &claim.source).map_or(0, |mark| mark.generation);
-        let is_moved_to = |node: &Node| claim.mark.id.is_some() && generation(node) > claim.mark.generation;
-        let is_empty = |node: &Node| mark_on(node, &claim.source).is_some_and(|it| it.content == DataContent::Empty);
-        let heirs = holders.filter(|node| is_moved_to(node) || self.has_rejoined(node, claim));
-        let heirs = heirs.filter(|node| !claim.is_assumed() || !is_empty(node));
-        // The clock can go back, so the time of the join alone does not find the present node of a machine.
-        let heir =
-            heirs.max_by_key(|node| (generation(node), node.status.state != NodeState::Down, node.meta.created_at));
+        let heirs = holders.filter(|node| self.is_heir(node, claim));
+        let heir = heirs.max_by_key(|node| HeirRank::of(node, &claim.source));
         heir.map(|node| node.id).or(home).into_iter().collect()
+    }
+
+    /// Returns whether the data of a claim can be found on another node than the claim's own.
+    fn may_be_on_other_nodes(&self, claim: &DataClaim) -> bool {
+        if matches!(claim.slot, Slot::Node(_)) {
+            return false;
+        }
+        let may_have_rejoined = claim.is_assumed() && self.node(claim.node).is_none();
+        claim.mark.id.is_some() || may_have_rejoined
+    }
+
+    /// Returns the nodes whose copy of the source fits a claim. Without an id, each local copy does.
+    fn holders_of<'a>(&'a self, claim: &'a DataClaim) -> impl Iterator<Item = &'a Node> {
+        let has_id = claim.mark.id.is_some();
+        let holders = self.data_holders(&claim.source).filter(move |(_, kind)| has_id || kind.is_local());
+        let nodes = holders.filter_map(|(node, _)| self.node(node)).map(AsRef::as_ref);
+        nodes.filter(|node| has_data(node, claim).unwrap_or(claim.is_assumed()))
+    }
+
+    /// Returns whether a node with a fitting copy takes the place of the claim's node.
+    fn is_heir(&self, node: &Node, claim: &DataClaim) -> bool {
+        let is_moved_there = claim.mark.id.is_some() && generation_on(node, &claim.source) > claim.mark.generation;
+        if !is_moved_there && !self.has_rejoined(node, claim) {
+            return false;
+        }
+        let lacks_assumed_files =
+            claim.is_assumed() && mark_on(node, &claim.source).is_some_and(|it| it.content == DataContent::Empty);
+        !lacks_assumed_files
     }
 
     /// Returns whether a node with the data of a claim is the claim's machine, which has joined again.
@@ -73,8 +134,9 @@ impl State {
 
     /// Returns the service of a claim, if it exists and still writes the source.
     pub(crate) fn claimant(&self, claim: &DataClaim) -> Option<&Service> {
-        let service = self.service_by_name(&claim.service)?;
-        DataView::of(self, service, service.current()).writes_data_of(claim).then_some(service.as_ref())
+        let service: &Service = self.service_by_name(&claim.service)?;
+        let still_writes = DataView::of(self, service, service.current()).writes_data_of(claim);
+        if still_writes { Some(service) } else { None }
     }
 
     /// Returns whether a service counts as a writer. One without replicas can return at any time, but
@@ -86,46 +148,55 @@ impl State {
     /// Returns whether a claim keeps tasks away from other data with its name. A copy without files
     /// binds no slot of a service whose replicas mount the same name.
     pub(crate) fn is_binding(&self, claim: &DataClaim) -> bool {
-        let has_own_copy = |service: &Service| {
-            service.spec.mode.is_single() || service.spec.mode.is_global() || service.spec.task.has_slot_data()
-        };
-        claim.place().is_some()
-            && !claim.is_void()
-            && (claim.is_filled() || claim.mark.id.is_none() || self.claimant(claim).is_some_and(has_own_copy))
+        if claim.place().is_none() || claim.is_void() {
+            return false;
+        }
+        let is_known_empty = !claim.is_filled() && claim.mark.id.is_some();
+        if is_known_empty { self.claimant(claim).is_some_and(has_copy_per_slot) } else { true }
     }
 
     /// Returns whether a node lacks the data that slots have used there under this name.
     pub(super) fn has_lost(&self, claim: &DataClaim) -> bool {
         let Some(node) = self.node(claim.node) else { return false };
-        let is_unmet = |claim: &DataClaim| has_data(node, claim) == Some(false);
+        if !lacks_data(node, claim) || !self.is_binding(claim) {
+            return false;
+        }
         let mut others = self.claims().on_node(node.id).filter(|other| other.source == claim.source);
-        is_unmet(claim) && self.is_binding(claim) && others.all(is_unmet)
+        others.all(|other| lacks_data(node, other))
     }
 
     /// Returns the claims whose services can run only on this node, and would wait for it forever.
     pub(crate) fn claims_bound_to(&self, node: NodeId) -> Vec<&DataClaim> {
-        let waits = |service: &Service| {
-            !service.spec.mode.is_global() && service.spec.task.placement.volume_move_after.is_none()
-        };
-        let is_bound = |claim: &&DataClaim| {
-            let nodes = self.nodes_with_data(claim);
-            let is_only_here = nodes.iter().all(|other| *other == node) && (claim.node == node || !nodes.is_empty());
-            is_only_here && self.is_binding(claim) && self.claimant(claim).is_some_and(waits)
-        };
-        self.claims_concerning(node).into_iter().filter(is_bound).collect()
+        let mut claims = self.claims_concerning(node);
+        claims.retain(|claim| {
+            self.is_only_on(claim, node) && self.is_binding(claim) && self.claimant(claim).is_some_and(waits_forever)
+        });
+        claims
+    }
+
+    /// Returns whether only this node sees the data of a claim. If no node does, the claim's node counts.
+    fn is_only_on(&self, claim: &DataClaim, node: NodeId) -> bool {
+        let nodes = self.nodes_with_data(claim);
+        if nodes.is_empty() { claim.node == node } else { nodes.iter().all(|other| *other == node) }
     }
 
     /// Like [`State::claims_bound_to`], without the slots that a scale-down has removed.
     pub(crate) fn claims_needed_on(&self, node: NodeId) -> Vec<&DataClaim> {
-        let is_needed = |claim: &&DataClaim| {
-            let Some(service) = self.claimant(claim) else { return false };
-            let is_occupied = self.slot(service.id, claim.slot).any(|task| task.is_live());
-            match claim.slot {
-                Slot::Replica(number) if service.spec.task.has_slot_data() => number <= slot_count(service),
-                slot => is_occupied || self.next_slots(service).contains(&slot),
-            }
-        };
-        self.claims_bound_to(node).into_iter().filter(is_needed).collect()
+        let mut claims = self.claims_bound_to(node);
+        claims.retain(|claim| self.is_slot_needed(claim));
+        claims
+    }
+
+    /// Returns whether the service of a claim has the claim's slot, or would fill it.
+    fn is_slot_needed(&self, claim: &DataClaim) -> bool {
+        let Some(service) = self.claimant(claim) else { return false };
+        if let Slot::Replica(number) = claim.slot
+            && service.spec.task.has_slot_data()
+        {
+            return number <= slot_count(service);
+        }
+        let is_occupied = self.slot(service.id, claim.slot).any(|task| task.is_live());
+        is_occupied || self.next_slots(service).contains(&claim.slot)
     }
 
     /// Returns the slots with files that a service has or would fill, of a name which all replicas mount.
@@ -136,9 +207,14 @@ impl State {
     /// Returns the claims that were made on a node, and those whose data the node sees.
     pub(super) fn claims_concerning(&self, id: NodeId) -> Vec<&DataClaim> {
         let mut all: Vec<&DataClaim> = self.claims().on_node(id).collect();
-        for (source, mark) in self.node(id).iter().flat_map(|node| &node.description.data.marks.sources) {
-            let claims = self.claims().of_replicas(source);
-            all.extend(claims.filter(|claim| claim.node != id && mark.id.is_some() && claim.mark.id == mark.id));
+        let Some(node) = self.node(id) else { return all };
+        for (source, mark) in &node.description.data.marks.sources {
+            for claim in self.claims().of_replicas(source) {
+                let is_same_copy = mark.id.is_some() && claim.mark.id == mark.id;
+                if is_same_copy && claim.node != id {
+                    all.push(claim);
+                }
+            }
         }
         all
     }
@@ -151,7 +227,9 @@ impl State {
             return all;
         }
         for task in self.starting_on(node) {
-            if let Some(service) = self.service(task.service).filter(|it| !it.spec.task.container.mounts.is_empty()) {
+            let Some(service) = self.service(task.service) else { continue };
+            let has_mounts = !service.spec.task.container.mounts.is_empty();
+            if has_mounts {
                 all.extend(self.claims().of_slot(&service.spec.name.folded(), task.slot));
             }
         }
@@ -161,34 +239,50 @@ impl State {
 
     /// Returns the list with which a node checks and protects its data.
     pub(crate) fn bound_copies(&self, node: NodeId) -> pb::BoundCopies {
-        let mut seen = BTreeSet::new();
         let mut claims = self.claims_concerning(node);
         claims.extend(self.claims_arriving_on(node));
         claims.retain(|claim| !self.is_handed_over(claim));
         let restored = pb::CopyEvent::list(&self.restored_copies(&claims));
-        claims.retain(|claim| {
-            !claim.is_void() && seen.insert((&claim.source, &claim.service, claim.mark.id, claim.mark.content))
-        });
-        let copy = |claim: &DataClaim| pb::BoundCopy {
-            source: claim.source.clone(),
-            service: claim.service.clone(),
-            id: claim.mark.id.filter(|_| self.is_binding(claim)).map_or(0, Into::into),
-            is_filled: claim.mark.content == DataContent::Filled,
-            is_in_use: self.claimant(claim).is_some(),
-        };
-        let mut copies: Vec<pb::BoundCopy> = claims.into_iter().map(copy).collect();
+        let mut copies = Vec::new();
+        let mut seen = BTreeSet::new();
+        for claim in claims {
+            if !claim.is_void() && seen.insert((&claim.source, &claim.service, claim.mark.id, claim.mark.content)) {
+                copies.push(self.bound_copy(claim));
+            }
+        }
         // The machine may have joined again without its disk. A prune must keep the data when it returns.
-        let hostname = self.node(node).map_or("", |node| &node.description.hostname);
-        let former = self.claims().nodes_named(hostname).filter(|id| self.node(*id).is_none_or(|it| !it.has_contact()));
-        for claim in
-            former.filter(|id| *id != node).flat_map(|id| self.claims().on_node(id)).filter(|it| it.is_filled())
-        {
-            if !copies.iter().any(|known| known.source == claim.source) {
-                copies.push(pb::BoundCopy { id: 0, ..copy(claim) });
+        for former in self.former_nodes_of(node) {
+            for claim in self.claims().on_node(former).filter(|claim| claim.is_filled()) {
+                let is_listed = copies.iter().any(|known| known.source == claim.source);
+                if !is_listed {
+                    copies.push(pb::BoundCopy { id: 0, ..self.bound_copy(claim) });
+                }
             }
         }
         let given_up = pb::CopyEvent::list(&self.given_up_copies(node));
         pb::BoundCopies { copies, given_up, restored, owners: self.lost_owners(node), left: self.left_volumes(node) }
+    }
+
+    /// Returns a claim as a node gets it. Only a binding claim tells the node which copy to expect.
+    fn bound_copy(&self, claim: &DataClaim) -> pb::BoundCopy {
+        let id = match claim.mark.id {
+            Some(id) if self.is_binding(claim) => id.get(),
+            _ => 0,
+        };
+        pb::BoundCopy {
+            source: claim.source.clone(),
+            service: claim.service.clone(),
+            id,
+            is_filled: claim.mark.content == DataContent::Filled,
+            is_in_use: self.claimant(claim).is_some(),
+        }
+    }
+
+    /// Returns the lost and the removed nodes that claims have named with the hostname of this node.
+    fn former_nodes_of(&self, node: NodeId) -> impl Iterator<Item = NodeId> {
+        let hostname = self.node(node).map_or("", |node| &node.description.hostname);
+        let is_away = move |id: NodeId| self.node(id).is_none_or(|it| !it.has_contact());
+        self.claims().nodes_named(hostname).filter(move |id| *id != node && is_away(*id))
     }
 
     /// Returns whether a slot of the service has left files on the disk of a node.
@@ -204,16 +298,22 @@ impl State {
         if !view.writes_data() || service.spec.task.has_slot_data() {
             return Vec::new();
         }
-        let claims = self.claims().of_service(&service.spec.name.folded());
-        let claims = claims.filter(|claim| matches!(claim.slot, Slot::Replica(_)) && claim.is_filled());
-        let mut claims: Vec<&DataClaim> = claims.filter(|claim| view.writes_data_of(claim)).collect();
+        let name = service.spec.name.folded();
+        let is_of_replica = |claim: &DataClaim| matches!(claim.slot, Slot::Replica(_));
+        let mut claims = Vec::new();
+        for claim in self.claims().of_service(&name) {
+            if is_of_replica(claim) && claim.is_filled() && view.writes_data_of(claim) {
+                claims.push(claim);
+            }
+        }
         // A renamed service begins with the slot of the copy that it takes over, so no copy changes its slot.
-        if service.spec.mode.is_single() && self.claims().of_service(&service.spec.name.folded()).next().is_none() {
-            let first = Slot::Replica(1);
-            let inherited = view
-                .written_targets()
-                .find_map(|(it, _)| view.inherited_claim(&it, &view.source_in(&it, first), first));
-            claims.extend(inherited.filter(|it| it.is_left() && matches!(it.slot, Slot::Replica(_))));
+        let may_be_renamed = service.spec.mode.is_single() && self.claims().of_service(&name).next().is_none();
+        if may_be_renamed
+            && let Some(inherited) = view.first_inherited_claim()
+            && inherited.is_left()
+            && is_of_replica(inherited)
+        {
+            claims.push(inherited);
         }
         claims.sort_by_key(|claim| claim.since);
         let mut seen = BTreeSet::new();

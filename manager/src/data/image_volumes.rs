@@ -15,7 +15,7 @@ use skep_proto::model::{DataMount, Mode, Mount, MountKind, Node, NodeId, Service
 
 use super::overlap::holds_state;
 use super::tie::is_same_path;
-use super::{DataClaim, DataTie, DataView, TieCause};
+use super::{DataClaim, DataView, TieCause};
 use crate::store::State;
 
 /// Returns the paths at which the tasks of a service have volumes of their image on a node, without files.
@@ -23,6 +23,12 @@ pub(super) fn unwritten_paths(node: &Node, service: ServiceId) -> impl Iterator<
     let prefix = image_volume_source(service, "");
     let sources = node.description.data.marks.first_writes.iter().flat_map(|it| &it.unwritten);
     sources.filter_map(move |source| source.strip_prefix(&prefix))
+}
+
+/// Returns whether a mount is a whole volume without options for its driver.
+fn is_plain_volume(mount: &Mount) -> bool {
+    let MountKind::Volume(options) = &mount.kind else { return false };
+    options.driver_options.is_empty() && mount.subpath.is_empty()
 }
 
 /// Returns whether a node has a volume that a task of a service has got from its image.
@@ -36,22 +42,29 @@ impl State {
     pub(crate) fn must_release_image_volume(&self, service: &Service, task: &Task) -> bool {
         let Some(node) = task.node.and_then(|node| self.node(node)) else { return false };
         let view = DataView::of(self, service, service.current());
-        let is_server = |path: &str| holds_state(&service.spec, path) && !view.covers(path);
-        let is_exclusive = |tie: &DataTie<'_>| match tie.cause {
-            TieCause::HandsOver(_) => true,
-            TieCause::Claim(claim) => self.has_image_volume(claim) && is_server(tie.target),
-            _ => false,
-        };
-        view.ties(task.slot).iter().any(is_exclusive)
-            || view.unbound_image_volumes(task, node).iter().any(|(path, _)| is_server(path))
+        let has_server_files = |path: &str| holds_state(&service.spec, path) && !view.covers(path);
+        for tie in view.ties(task.slot) {
+            let is_exclusive = match tie.cause {
+                TieCause::HandsOver(_) => true,
+                TieCause::Claim(claim) => self.has_image_volume(claim) && has_server_files(tie.target),
+                _ => false,
+            };
+            if is_exclusive {
+                return true;
+            }
+        }
+        view.unbound_image_volumes(task, node).iter().any(|(path, _)| has_server_files(path))
     }
 
     /// Returns whether a slot has got other data in place of the volume of its image. Its node must then
     /// never copy that volume again.
     pub(super) fn is_handed_over(&self, claim: &DataClaim) -> bool {
-        image_volume_path(&claim.source).is_some()
-            && self.claimant(claim).is_none()
-            && self.claims_in_place_of(claim).any(|other| other.last_use() >= claim.last_use() || !other.is_abandoned())
+        let is_image_volume = image_volume_path(&claim.source).is_some();
+        if !is_image_volume || self.claimant(claim).is_some() {
+            return false;
+        }
+        let is_successor = |other: &DataClaim| other.last_use() >= claim.last_use() || !other.is_abandoned();
+        self.claims_in_place_of(claim).any(is_successor)
     }
 
     /// Returns whether a claim is on the volume of an image, and the last report of its node shows that volume.
@@ -87,34 +100,44 @@ impl<'a> DataView<'a> {
 
     /// Returns whether a slot would find files in a source on a node.
     pub(super) fn has_files_for(&self, slot: Slot, node: NodeId, source: &str) -> bool {
-        let slots: Vec<Slot> = self.slots_with_files(node, source).collect();
-        self.has_files(node, source) && (slots.is_empty() || slots.contains(&slot))
+        let writers: Vec<Slot> = self.slots_with_files(node, source).collect();
+        let belongs_to_others = !writers.is_empty() && !writers.contains(&slot);
+        self.has_files(node, source) && !belongs_to_others
     }
 
     /// Returns the written volumes of the image at which the spec mounts nothing, with their paths.
     pub(crate) fn image_volumes(&self) -> Vec<(DataMount, &'a str)> {
-        let state = self.state;
-        let with_prefix = |prefix: &str| state.claims().sources_with(prefix).chain(state.reported_sources(prefix));
         // Most clusters have no such volume, and this function runs for each task.
-        if with_prefix(":").next().is_none() {
+        let mut in_cluster = self.state.claims().sources_with(":").chain(self.state.reported_sources(":"));
+        if in_cluster.next().is_none() {
             return Vec::new();
         }
-        let prefix = image_volume_source(self.id, "");
-        let mut sources: BTreeSet<&str> = match self.claims_image_volumes() {
-            true => with_prefix(&prefix).collect(),
-            false => state.claims().sources_with(&prefix).collect(),
-        };
-        let mut former = self.former_image_volumes();
-        former.retain(|path, _| !sources.contains(image_volume_source(self.id, path).as_str()));
-        sources.extend(former.into_values());
-        let mount = |source: &'a str| {
-            let path = image_volume_path(source)?;
+        let mut volumes = Vec::new();
+        for source in self.image_volume_sources() {
+            let Some(path) = image_volume_path(source) else { continue };
+            if self.covers(path) || self.is_cache(path) {
+                continue;
+            }
             let source = source.to_owned();
             let mount =
                 DataMount { source, is_written: true, is_per_slot: false, is_created: true, is_unlabelled: false };
-            (!self.covers(path) && !self.is_cache(path)).then_some((mount, path))
-        };
-        sources.into_iter().filter_map(mount).collect()
+            volumes.push((mount, path));
+        }
+        volumes
+    }
+
+    /// Returns the sources of the written volumes of the image. A volume from before a removal of the service counts
+    /// only at a path that has no other one.
+    fn image_volume_sources(&self) -> BTreeSet<&'a str> {
+        let prefix = image_volume_source(self.id, "");
+        let mut sources: BTreeSet<&str> = self.state.claims().sources_with(&prefix).collect();
+        if self.claims_image_volumes() {
+            sources.extend(self.state.reported_sources(&prefix));
+        }
+        let mut former = self.former_image_volumes();
+        former.retain(|path, _| !sources.contains(image_volume_source(self.id, path).as_str()));
+        sources.extend(former.into_values());
+        sources
     }
 
     /// Returns the last source for each path, among the volumes of an image that this service has written
@@ -131,13 +154,11 @@ impl<'a> DataView<'a> {
 
     /// Returns whether the node of a claim copies its volume of the image into the mount at the same path.
     pub(super) fn can_hand_over(&self, old: &DataClaim) -> bool {
-        let is_plain_volume = |mount: &Mount| {
-            matches!(&mount.kind, MountKind::Volume(options) if options.driver_options.is_empty())
-                && mount.subpath.is_empty()
-        };
-        self.claims_image_volumes()
-            && self.state.has_image_volume(old)
-            && self.task.container.mounts.iter().any(|it| is_same_path(&it.target, &old.target) && is_plain_volume(it))
+        if !self.claims_image_volumes() || !self.state.has_image_volume(old) {
+            return false;
+        }
+        let mounts = &self.task.container.mounts;
+        mounts.iter().any(|mount| is_same_path(&mount.target, &old.target) && is_plain_volume(mount))
     }
 
     /// Returns whether tasks write to a volume or a path.

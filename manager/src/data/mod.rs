@@ -16,8 +16,8 @@
 //!
 //! - **Input.** Each node reports the identity of its volumes, and of the host paths that services
 //!   mount ([`skep_proto::model::NodeData`]). The leader derives from the reports which data each slot has
-//!   used (`record.rs`). `apply` only stores these claims, so a mend here needs no new feature level. The
-//!   rules of earlier levels are in `store/migrate`.
+//!   used (`record.rs`, `uses.rs`). `apply` only stores these claims, so a mend here needs no new feature level.
+//!   The rules of earlier levels are in `store/migrate`.
 //! - **Crash and leader change.** The claims follow from the stored state, so a new leader makes the
 //!   missing ones.
 //! - **Hostnames.** A claim also carries the hostname of its slot to other nodes (`hostnames.rs`).
@@ -56,11 +56,12 @@ pub(crate) mod review;
 mod tests;
 mod tie;
 pub(crate) mod together;
+mod uses;
 pub(crate) mod warnings;
 mod writers;
 
 use skep_proto::model::cache::{cache_label, has_only_caches, is_cache};
-use skep_proto::model::{DataKind, DataMount, NodeId, Revision, Service, ServiceId, ServiceSpec, TaskSpec};
+use skep_proto::model::{DataKind, DataMount, Node, NodeId, Revision, Service, ServiceId, ServiceSpec, TaskSpec};
 
 pub use binding::{VolumeBinding, is_tied_to_data};
 pub(crate) use first_write::REPORT_WAIT;
@@ -91,6 +92,11 @@ impl<'a> DataView<'a> {
     #[must_use]
     pub fn of(state: &'a State, service: &'a Service, revision: &'a Revision) -> Self {
         Self { state, id: service.id, spec: &service.spec, task: &revision.task }
+    }
+
+    /// Returns whether a mount of the spec can hold data.
+    fn is_data(&self, mount: &DataMount) -> bool {
+        self.data_targets().any(|(it, _)| it == *mount)
     }
 
     /// Returns the mounts that can hold data, each with its path in the container.
@@ -124,13 +130,21 @@ impl<'a> DataView<'a> {
         self.state.node(node).is_some_and(|node| self.task.placement.allows(node))
     }
 
+    /// Returns whether a node takes tasks of this service.
+    fn is_open(&self, node: &Node) -> bool {
+        node.accepts_tasks() && self.task.placement.allows(node)
+    }
+
     /// Returns whether a source binds no task. A node with local data under this name is an
     /// exception. A node that lacks the source is not, because its mount may have failed.
     fn is_shared(&self, source: &str, home: Option<NodeId>) -> bool {
-        match home.and_then(|node| self.kind(node, source)) {
-            Some(kind) if kind.is_local() => false,
-            _ => self.state.data_holders(source).any(|(_, kind)| kind == DataKind::Shared),
-        }
+        let is_local_at_home = home.and_then(|node| self.kind(node, source)).is_some_and(DataKind::is_local);
+        !is_local_at_home && self.state.data_holders(source).any(|(_, kind)| kind == DataKind::Shared)
+    }
+
+    /// Returns the first node that has local data under this name, and that the constraints allow.
+    fn allowed_holder(&self, source: &str) -> Option<NodeId> {
+        self.local_holders(source).find(|node| self.allows(*node))
     }
 
     /// Returns the nodes that have reported local data under this name.

@@ -25,25 +25,29 @@ fn overlap(spec: &ServiceSpec) -> Option<String> {
     let replicas = if let Mode::Replicated { replicas } = spec.mode { replicas } else { 1 };
     let most = spec.autoscale.as_ref().map_or(replicas, |autoscale| autoscale.max_replicas);
     let is_spread = spec.task.placement.max_replicas_per_node == Some(1);
+    if is_spread || spec.mode.is_job() {
+        return None;
+    }
     let written =
         spec.task.data_targets().filter(|(mount, target)| mount.is_written && !is_cache(&spec.labels, target));
-    written.filter(|(_, target)| is_database(spec, target)).find_map(|(mount, _)| {
-        let cure = match spec.mode {
-            _ if is_spread || spec.mode.is_job() => return None,
-            _ if spec.update.start_first => "use the update order stop-first",
-            _ if most > 1 && !mount.is_per_slot => {
-                "use one replica, or {{.Task.Slot}} in the name, or at most one replica for each node"
-            }
-            _ => return None,
+    for (mount, _) in written.filter(|(_, target)| is_database(spec, target)) {
+        let is_shared_by_replicas = most > 1 && !mount.is_per_slot;
+        let cure = if spec.update.start_first {
+            "use the update order stop-first"
+        } else if is_shared_by_replicas {
+            "use one replica, or {{.Task.Slot}} in the name, or at most one replica for each node"
+        } else {
+            continue;
         };
-        Some(format!(
-            "two of its tasks could write {} at once, which corrupts this database; {cure}",
-            source_text(&mount.source)
-        ))
-    })
+        let source = source_text(&mount.source);
+        return Some(format!("two of its tasks could write {source} at once, which corrupts this database; {cure}"));
+    }
+    None
 }
 
 /// Returns why a spec must not replace `live`. A service that already has the risk may keep it.
 pub(crate) fn new_overlap(spec: &ServiceSpec, live: Option<&ServiceSpec>) -> Option<String> {
-    overlap(spec).filter(|_| live.and_then(overlap).is_none())
+    let reason = overlap(spec)?;
+    let has_risk_already = live.and_then(overlap).is_some();
+    if has_risk_already { None } else { Some(reason) }
 }

@@ -14,18 +14,23 @@ impl State {
     pub(super) fn lost_owners(&self, node: NodeId) -> BTreeMap<String, pb::DirectoryOwner> {
         let mut owners = BTreeMap::new();
         for task in self.starting_on(node) {
-            let Some(service) = self.service(task.service).filter(|it| !it.spec.task.container.mounts.is_empty())
-            else {
+            let Some(service) = self.service(task.service) else { continue };
+            if service.spec.task.container.mounts.is_empty() {
                 continue;
-            };
+            }
             for claim in self.claims().of_service(&service.spec.name.folded()).filter(|it| !it.is_filled()) {
-                let holders = self.data_holders(&claim.source).filter_map(|(id, _)| self.node(id));
-                let last = holders.filter(|it| !it.has_contact()).max_by_key(|it| it.status.since);
-                if let Some(owner) = last.and_then(|it| it.description.data.marks.owners.get(&claim.source)) {
-                    owners.insert(claim.source.clone(), *owner);
+                if let Some(owner) = self.owner_on_lost_node(&claim.source) {
+                    owners.insert(claim.source.clone(), owner);
                 }
             }
         }
         owners
+    }
+
+    /// Returns the owner of a volume on the node that was lost last, among those that have the volume.
+    fn owner_on_lost_node(&self, source: &str) -> Option<pb::DirectoryOwner> {
+        let holders = self.data_holders(source).filter_map(|(id, _)| self.node(id));
+        let last = holders.filter(|node| !node.has_contact()).max_by_key(|node| node.status.since)?;
+        last.description.data.marks.owners.get(source).copied()
     }
 }

@@ -30,12 +30,17 @@ impl State {
         let names = source_names(&service.spec.task);
         let has_image_volume =
             self.claims().of_service(&service.spec.name.folded()).any(|it| image_volume_path(&it.source).is_some());
-        let is_predecessor = |other: &&Service| {
-            let is_same = |name: &String| other.spec.name == service.spec.name || is_same_in_all_services(name);
-            source_names(&other.spec.task).iter().any(|name| is_same(name) && names.contains(name))
-                || (has_image_volume && other.spec.name == service.spec.name)
-        };
-        let tasks = self.removed_services().filter(is_predecessor).flat_map(|other| self.tasks_of(other.id));
-        tasks.filter(|task| task.holds_resources()).filter_map(|task| Some((task.node?, task.slot))).collect()
+        let mut slots = BTreeSet::new();
+        for other in self.removed_services() {
+            let is_namesake = other.spec.name == service.spec.name;
+            let is_common = |name: &String| names.contains(name) && (is_namesake || is_same_in_all_services(name));
+            let shares_mount = source_names(&other.spec.task).iter().any(is_common);
+            let shares_image_volume = is_namesake && has_image_volume;
+            if shares_mount || shares_image_volume {
+                let unfinished = self.tasks_of(other.id).filter(|task| task.holds_resources());
+                slots.extend(unfinished.filter_map(|task| Some((task.node?, task.slot))));
+            }
+        }
+        slots
     }
 }

@@ -6,6 +6,7 @@ use skep_proto::model::data::source_text;
 use skep_proto::model::{DataKind, DataMount, Node, Service, Slot, Task};
 use skep_proto::pb::{self, DataChoice};
 
+use super::binding::is_placed;
 use super::explain::name_of;
 use super::{DataClaim, DataTie, DataView, TieCause, mark_on};
 use crate::store::{Change, State};
@@ -15,6 +16,32 @@ struct OpenSource<'a> {
     mount: DataMount,
     source: String,
     target: &'a str,
+}
+
+/// The slots that a request means.
+enum ChosenSlots {
+    /// These slots wait for their data.
+    Waiting(Vec<Slot>),
+    /// This slot does not wait, and the user has named a copy for it.
+    Switching(Slot),
+}
+
+impl ChosenSlots {
+    fn slots(&self) -> &[Slot] {
+        match self {
+            Self::Waiting(slots) => slots,
+            Self::Switching(slot) => std::slice::from_ref(slot),
+        }
+    }
+}
+
+/// Sorts the nodes for the new claims of a slot. The least one is the best.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RebindRank {
+    /// The number of ties whose data the node has.
+    kept_ties: Reverse<usize>,
+    is_new_to_slot: bool,
+    active_tasks: u32,
 }
 
 /// Returns the changes for a request, and a sentence for each slot and source.
@@ -29,20 +56,27 @@ pub(crate) fn rebind(
 ) -> Result<(Vec<Change>, Vec<String>), String> {
     let choice = request.choice();
     let view = DataView::of(state, service, service.current());
-    let (slots, is_waiting) = chosen_slots(&view, service, request, node)?;
-    let results = slots.iter().map(|slot| view.new_claims(*slot, choice, node));
-    let (found, failed): (Vec<_>, Vec<_>) = results.partition(Result::is_ok);
+    let chosen = chosen_slots(&view, service, request, node)?;
+    let mut found = Vec::new();
+    let mut failures = Vec::new();
+    for slot in chosen.slots() {
+        match view.new_claims(*slot, choice, node) {
+            Ok(claims) => found.push(claims),
+            Err(reason) => failures.push(reason),
+        }
+    }
     // The chosen node may have the copies of only some slots. The others keep waiting.
     let is_enough = choice == DataChoice::UseCopy && !found.is_empty();
-    if let Some(reason) = failed.into_iter().find_map(Result::err).filter(|_| !is_enough) {
+    if !is_enough && let Some(reason) = failures.into_iter().next() {
         return Err(reason);
     }
-    let claims: Vec<DataClaim> = found.into_iter().flatten().flatten().collect();
+    let claims: Vec<DataClaim> = found.into_iter().flatten().collect();
     let sentences = claims.iter().map(|claim| sentence(state, claim)).collect();
     let stops = stop_former_tasks(state, &claims);
     let mut changes = vec![Change::SetDataClaims(claims)];
     changes.extend(stops);
-    if !is_waiting && state.tasks_of(service.id).any(|task| task.is_live()) {
+    let must_restart = matches!(chosen, ChosenSlots::Switching(_)) && state.tasks_of(service.id).any(Task::is_live);
+    if must_restart {
         let mut spec = Box::new(service.spec.clone());
         spec.task.force_update = spec.task.force_update.wrapping_add(1);
         changes.push(Change::UpdateService { service: service.id, if_version: service.meta.version, spec });
@@ -58,14 +92,13 @@ fn stop_former_tasks(state: &State, claims: &[DataClaim]) -> Vec<Change> {
     state.stop_tasks_of(waiting.map(|(service, slot)| (service.id, slot)))
 }
 
-/// Returns the slots that a request means, and whether they wait. A slot that runs can only change to
-/// a copy that the user names.
+/// Returns the slots that a request means. A slot that runs can only change to a copy that the user names.
 fn chosen_slots(
     view: &DataView<'_>,
     service: &Service,
     request: &pb::RebindDataRequest,
     node: Option<&Node>,
-) -> Result<(Vec<Slot>, bool), String> {
+) -> Result<ChosenSlots, String> {
     let mut slots = view.slots();
     slots.extend(view.state.tasks_of(service.id).filter(|task| task.is_live()).map(|task| task.slot));
     slots.sort();
@@ -74,19 +107,42 @@ fn chosen_slots(
         Slot::Replica(number) => request.slot == 0 || request.slot == *number,
         Slot::Node(own) => node.is_none_or(|node| node.id == *own),
     });
-    let runs = |slot: Slot| has_placed_task(view.state, service, slot);
-    let waiting: Vec<Slot> =
-        slots.iter().copied().filter(|it| !runs(*it) && view.reason(*it, None).is_some()).collect();
-    match (waiting.is_empty(), &slots[..]) {
-        (false, _) => Ok((waiting, true)),
-        (true, [_]) if request.choice() == DataChoice::UseCopy && node.is_some() => Ok((slots, false)),
-        (true, _) => Err(format!("none of its tasks waits for data; see `skep service ps {}`", service.spec.name)),
+    let waits = |slot: &Slot| !has_placed_task(view.state, service, *slot) && view.reason(*slot, None).is_some();
+    let waiting: Vec<Slot> = slots.iter().copied().filter(waits).collect();
+    if !waiting.is_empty() {
+        return Ok(ChosenSlots::Waiting(waiting));
     }
+    let names_a_copy = request.choice() == DataChoice::UseCopy && node.is_some();
+    if names_a_copy && let [only] = slots[..] {
+        return Ok(ChosenSlots::Switching(only));
+    }
+    Err(format!("none of its tasks waits for data; see `skep service ps {}`", service.spec.name))
 }
 
 /// Returns whether the newest task of a slot has a node. An older one may be on a node that is down.
 pub(super) fn has_placed_task(state: &State, service: &Service, slot: Slot) -> bool {
-    state.slot(service.id, slot).last().is_some_and(|task| task.is_live() && task.holds_resources())
+    state.slot(service.id, slot).last().is_some_and(is_placed)
+}
+
+/// Returns the number of ties whose data a node has.
+fn kept_ties(ties: &[DataTie<'_>], node: &Node) -> usize {
+    ties.iter().filter(|tie| tie.nodes.contains(&node.id)).count()
+}
+
+/// Returns whether a slot has used the data of one of its ties on a node.
+fn is_former_node(ties: &[DataTie<'_>], node: &Node) -> bool {
+    ties.iter().any(|tie| match tie.cause {
+        TieCause::Claim(claim) | TieCause::Replaces(claim) | TieCause::HandsOver(claim) => claim.node == node.id,
+        TieCause::Moved(_) | TieCause::Rival(_) => false,
+    })
+}
+
+/// Returns whether a node has something under this name that cannot hold data.
+fn holds_no_data(node: &Node, source: &str) -> bool {
+    // A node that reports identities gives none to a socket, a device or `/tmp`.
+    let data = &node.description.data;
+    let reports_identities = !data.marks.sources.is_empty();
+    reports_identities && data.kind(source).is_some() && mark_on(node, source).is_none()
 }
 
 fn sentence(state: &State, claim: &DataClaim) -> String {
@@ -133,33 +189,40 @@ impl<'a> DataView<'a> {
 
     /// Returns new claims for the idle services of the same stack that have shared the data of `old`.
     fn partners_of(&self, old: &DataClaim, new: &DataClaim) -> Vec<DataClaim> {
-        let runs = |other: &DataClaim| {
-            self.state.claimant(other).is_some_and(|it| has_placed_task(self.state, it, other.slot))
-        };
-        let is_partner = |other: &&DataClaim| {
-            let is_same_copy = (other.node, other.mark.id) == (old.node, old.mark.id);
-            let can_follow = matches!(other.slot, Slot::Replica(_)) || other.node == new.node;
-            is_same_copy && can_follow && other.service != new.service && other.stack == new.stack && !runs(other)
-        };
-        let partners = self.state.claims().on_source(&old.source).filter(is_partner).cloned();
         let DataClaim { node, mark, is_shared, .. } = *new;
-        partners
-            .map(|it| DataClaim { node, hostname: new.hostname.clone(), mark, is_shared, ..it }.with_history_of(new))
-            .collect()
+        let mut claims = Vec::new();
+        for other in self.state.claims().on_source(&old.source) {
+            let is_same_copy = other.node == old.node && other.mark.id == old.mark.id;
+            let is_neighbor = other.service != new.service && other.stack == new.stack;
+            let can_follow = matches!(other.slot, Slot::Replica(_)) || other.node == new.node;
+            if is_same_copy && is_neighbor && can_follow && self.is_idle(other) {
+                let hostname = new.hostname.clone();
+                claims.push(DataClaim { node, hostname, mark, is_shared, ..other.clone() }.with_history_of(new));
+            }
+        }
+        claims
+    }
+
+    /// Returns whether the slot of a claim has no placed task that needs the data.
+    fn is_idle(&self, claim: &DataClaim) -> bool {
+        self.state.claimant(claim).is_none_or(|service| !has_placed_task(self.state, service, claim.slot))
     }
 
     /// Returns the sources of a slot whose data is not on a node.
     fn open_sources(&self, slot: Slot, ties: &[DataTie<'_>], node: &Node) -> Vec<OpenSource<'a>> {
-        let is_there = |target: &str| ties.iter().any(|tie| tie.target == target && tie.nodes.contains(&node.id));
-        let open = self.written_targets().filter(|(_, target)| !is_there(target));
-        let source = |mount: &DataMount| self.source_on(mount, slot, node.id, "");
-        let open = open.map(|(mount, target)| OpenSource { source: source(&mount), mount, target });
-        // A node that reports identities gives none to a socket, a device or `/tmp`.
-        let data = &node.description.data;
-        let holds_no_data = |source: &str| {
-            !data.marks.sources.is_empty() && data.kind(source).is_some() && mark_on(node, source).is_none()
-        };
-        open.filter(|it| ties.iter().any(|tie| tie.target == it.target) || !holds_no_data(&it.source)).collect()
+        let mut open = Vec::new();
+        for (mount, target) in self.written_targets() {
+            let is_there = ties.iter().any(|tie| tie.target == target && tie.nodes.contains(&node.id));
+            if is_there {
+                continue;
+            }
+            let source = self.source_on(&mount, slot, node.id, "");
+            let is_tied = ties.iter().any(|tie| tie.target == target);
+            if is_tied || !holds_no_data(node, &source) {
+                open.push(OpenSource { mount, source, target });
+            }
+        }
+        open
     }
 
     /// Returns the node that the user has named, or else the best suitable one.
@@ -175,27 +238,14 @@ impl<'a> DataView<'a> {
     {
         let own = if let Slot::Node(own) = slot { self.state.node(own).map(AsRef::as_ref) } else { None };
         if let Some(node) = named.or(own) {
-            return self.check_node(slot, ties, choice, node).map(|()| node);
+            self.check_node(slot, ties, choice, node)?;
+            return Ok(node);
         }
-        let is_former = |node: &Node| {
-            ties.iter()
-                .any(|tie| matches!(tie.cause, TieCause::Claim(it) | TieCause::Replaces(it) | TieCause::HandsOver(it) if it.node == node.id))
-        };
-        let kept = |node: &Node| ties.iter().filter(|tie| tie.nodes.contains(&node.id)).count();
-        let mut nodes: Vec<&Node> = self.state.nodes().map(AsRef::as_ref).collect();
-        nodes.retain(|node| node.accepts_tasks() && self.task.placement.allows(node));
-        // The data then binds the slot to its node, so the other replicas must leave room there.
-        let is_full = |node: &Node| {
-            let is_own =
-                |task: &&Task| self.state.service(task.service).is_some_and(|it| it.spec.name == self.spec.name);
-            let others = || self.state.tasks_on(node.id).filter(is_own).filter(|it| it.is_live() && it.slot != slot);
-            self.task.placement.max_replicas_per_node.is_some_and(|max| others().count() >= max as usize)
-        };
-        nodes.retain(|node| choice == DataChoice::UseCopy || !is_full(node));
-        nodes.sort_by_key(|node| (Reverse(kept(node)), !is_former(node), self.state.usage(node.id).active));
+        let mut nodes = self.ranked_nodes(slot, ties, choice);
         let best = *nodes.first().ok_or("no node takes its tasks; see `skep node ls`")?;
         // The slot keeps the data that it can still use.
-        nodes.retain(|node| kept(node) == kept(best) && self.check_node(slot, ties, choice, node).is_ok());
+        nodes.retain(|node| kept_ties(ties, node) == kept_ties(ties, best));
+        nodes.retain(|node| self.check_node(slot, ties, choice, node).is_ok());
         match nodes[..] {
             [] => self.check_node(slot, ties, choice, best).map(|()| best),
             [first, second, ..] if choice == DataChoice::UseCopy && !self.is_shared_on(slot, ties, first) => {
@@ -208,18 +258,46 @@ impl<'a> DataView<'a> {
         }
     }
 
+    /// Returns the nodes that take a task of a slot, the best one first.
+    fn ranked_nodes(&self, slot: Slot, ties: &[DataTie<'_>], choice: DataChoice) -> Vec<&'a Node> {
+        let mut nodes: Vec<&Node> = self.state.nodes().map(AsRef::as_ref).collect();
+        nodes.retain(|node| self.is_open(node));
+        // The data then binds the slot to its node, so the other replicas must leave room there.
+        if choice != DataChoice::UseCopy {
+            nodes.retain(|node| !self.is_full_without(slot, node));
+        }
+        nodes.sort_by_key(|node| RebindRank {
+            kept_ties: Reverse(kept_ties(ties, node)),
+            is_new_to_slot: !is_former_node(ties, node),
+            active_tasks: self.state.usage(node.id).active,
+        });
+        nodes
+    }
+
+    /// Returns whether the other slots have as many tasks on a node as the spec allows.
+    fn is_full_without(&self, slot: Slot, node: &Node) -> bool {
+        let Some(max) = self.task.placement.max_replicas_per_node else { return false };
+        let is_own = |task: &&Task| self.state.service(task.service).is_some_and(|it| it.spec.name == self.spec.name);
+        let others = self.state.tasks_on(node.id).filter(is_own).filter(|task| task.is_live() && task.slot != slot);
+        others.count() >= max as usize
+    }
+
     /// Returns whether all nodes with files under the open sources see the same files as this node.
     fn is_shared_on(&self, slot: Slot, ties: &[DataTie<'_>], node: &Node) -> bool {
-        self.open_sources(slot, ties, node).iter().all(|open| {
-            let id = |node: &Node| mark_on(node, &open.source).and_then(|mark| mark.id);
-            let mut others = self.state.nodes().filter(|other| self.has_files(other.id, &open.source));
-            id(node).is_some() && others.all(|other| id(other) == id(node))
-        })
+        self.open_sources(slot, ties, node).iter().all(|open| self.is_same_everywhere(&open.source, node))
+    }
+
+    /// Returns whether all nodes with files in a source report the same id as this node.
+    fn is_same_everywhere(&self, source: &str, node: &Node) -> bool {
+        let id_on = |node: &Node| mark_on(node, source).and_then(|mark| mark.id);
+        let Some(id) = id_on(node) else { return false };
+        let mut others = self.state.nodes().filter(|other| self.has_files(other.id, source));
+        others.all(|other| id_on(other) == Some(id))
     }
 
     fn check_node(&self, slot: Slot, ties: &[DataTie<'_>], choice: DataChoice, node: &Node) -> Result<(), String> {
         let (host, name) = (&node.description.hostname, &self.spec.name);
-        if !node.accepts_tasks() || !self.task.placement.allows(node) {
+        if !self.is_open(node) {
             return Err(format!("node {host} takes no task of it; see `skep node ls` and its constraints"));
         }
         let open = self.open_sources(slot, ties, node);

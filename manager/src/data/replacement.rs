@@ -22,6 +22,15 @@ pub(super) struct DroppedData<'a> {
     is_certain: bool,
 }
 
+/// The storage that a new service has in place of dropped data.
+struct Substitute<'a> {
+    dropped: &'a DataClaim,
+    /// The words after "starts with".
+    text: String,
+    /// The volume or path, or `None` for a volume of the image.
+    source: Option<String>,
+}
+
 impl State {
     /// Returns the changes with which a user removes a service. Its stack remembers it.
     pub(crate) fn removal_of(&self, service: &Service) -> Vec<Change> {
@@ -55,9 +64,13 @@ pub(super) fn dropped_data<'a>(state: &'a State, change: &SpecChange<'_>, stack:
     let living: Vec<&Service> = state.services_of_stack(stack).filter(|it| !it.removing).map(AsRef::as_ref).collect();
     let former = state.former_services(stack).filter(|it| it.keeps_data && !it.is_dropped);
     let removed = former.map(|it| it.name.clone()).filter(|name| state.service_by_name(name).is_none());
-    let present = living.iter().filter(|it| is_whole && keeps_data(state, it.id, &it.spec));
+    let mut names: Vec<String> = removed.collect();
+    if is_whole {
+        let present = living.iter().filter(|it| keeps_data(state, it.id, &it.spec));
+        names.extend(present.map(|it| it.spec.name.folded()));
+    }
     let mut dropped = Vec::new();
-    for name in removed.chain(present.map(|it| it.spec.name.folded())) {
+    for name in names {
         if change.declared.contains(&name) || change.new_data.contains(&name) {
             continue;
         }
@@ -85,72 +98,104 @@ impl DataView<'_> {
             return None;
         }
         let has_volume = change.image_volumes.contains(&name);
-        let replaced = dropped.iter().filter_map(|old| {
-            let new = self.new_mount(old).or_else(|| self.new_image_volume(old, has_volume))?;
-            Some((old.claim, new))
-        });
-        let (old, (text, source)) = replaced.max_by_key(|(old, _)| self.is_twin(&old.target, old))?;
+        let substitutes =
+            dropped.iter().filter_map(|old| self.new_mount(old).or_else(|| self.new_image_volume(old, has_volume)));
+        let has_same_image = |old: &DataClaim| self.is_twin(&old.target, old);
+        let Substitute { dropped: old, text, source } = substitutes.max_by_key(|it| has_same_image(it.dropped))?;
         let message = format!(
             "{text}, while the data is in {}, which service {} leaves",
             whereabouts(self.state, old),
             old.service
         );
-        let cure = match image_volume_path(&old.source) {
-            Some(_) if self.state.service_by_name(&old.service).is_none() => "deploy that service again".to_owned(),
-            _ => self.cure(old, &source),
+        let is_anonymous = image_volume_path(&old.source).is_some();
+        let cure = if is_anonymous && self.state.service_by_name(&old.service).is_none() {
+            "deploy that service again".to_owned()
+        } else {
+            self.cure(old, &source.unwrap_or_default())
         };
-        let cure = match change.origin {
-            SpecOrigin::Files => Some(cure),
-            _ if !self.is_twin(&old.target, old) => None,
-            _ => Some(format!("deploy with `skep stack deploy` if the files still have that service, or {cure}")),
+        let cure = if change.origin == SpecOrigin::Files {
+            Some(cure)
+        } else if has_same_image(old) {
+            Some(format!("deploy with `skep stack deploy` if the files still have that service, or {cure}"))
+        } else {
+            None
         };
         Some(DataLoss::new(message, cure))
     }
 
-    /// Describes the mount that this service has in place of dropped data. Also returns its source.
-    fn new_mount(&self, dropped: &DroppedData<'_>) -> Option<(String, String)> {
+    /// Returns the mount that this service has in place of dropped data.
+    fn new_mount<'d>(&self, dropped: &DroppedData<'d>) -> Option<Substitute<'d>> {
+        for (mount, target) in self.written_targets() {
+            let source = self.source_in(&mount, FIRST);
+            if let Some(kind) = self.kind_of_substitute(dropped, &source, target) {
+                let text = format!("{kind} {} at {}", source_text(&source), target.escape_debug());
+                return Some(Substitute { dropped: dropped.claim, text, source: Some(source) });
+            }
+        }
+        None
+    }
+
+    /// Returns the words before the name of a source, if it takes the place of dropped data.
+    fn kind_of_substitute(&self, dropped: &DroppedData<'_>, source: &str, target: &str) -> Option<&'static str> {
         let (state, old) = (self.state, dropped.claim);
         let is_certain = dropped.is_certain && !self.spec.mode.is_job();
-        let is_older = |it: &DataClaim| match it.state() {
-            ClaimState::Abandoned => it.service == old.service,
-            ClaimState::Left => it.stack == old.stack && it.left <= old.since,
-            _ => false,
-        };
-        self.written_targets().find_map(|(mount, target)| {
-            let source = self.source_in(&mount, FIRST);
-            let is_in_place = self.is_twin(target, old) || (is_certain && is_same_path(target, &old.target));
-            let is_unused = state.data_users(&source).all(|it| it.removing);
-            let mut filled = state.claims().on_source(&source).filter(|it| it.is_filled()).peekable();
-            let kind = match filled.peek() {
-                Some(_) => (is_in_place && filled.all(is_older)).then_some("the older data of"),
-                None if self.is_filled(&source) => None,
-                None if is_path(&source) => is_in_place.then_some("a new, perhaps empty"),
-                None => (is_in_place || (is_certain && is_unused)).then_some("a new, empty"),
-            }?;
-            Some((format!("{kind} {} at {}", source_text(&source), target.escape_debug()), source))
-        })
+        let is_in_place = self.is_twin(target, old) || (is_certain && is_same_path(target, &old.target));
+        let mut filled = state.claims().on_source(source).filter(|it| it.is_filled()).peekable();
+        if filled.peek().is_some() {
+            let is_return = is_in_place && filled.all(|it| was_left_before(it, old));
+            return if is_return { Some("the older data of") } else { None };
+        }
+        if self.is_filled(source) {
+            return None;
+        }
+        if is_path(source) {
+            return if is_in_place { Some("a new, perhaps empty") } else { None };
+        }
+        let is_unused = state.data_users(source).all(|it| it.removing);
+        if is_in_place || (is_certain && is_unused) { Some("a new, empty") } else { None }
     }
 
     /// Like [`Self::new_mount`], for a volume of the image. `has_volume` says that the image has one without a mount.
-    fn new_image_volume(&self, dropped: &DroppedData<'_>, has_volume: bool) -> Option<(String, String)> {
+    fn new_image_volume<'d>(&self, dropped: &DroppedData<'d>, has_volume: bool) -> Option<Substitute<'d>> {
+        if self.spec.mode.is_job() {
+            return None;
+        }
         let old = dropped.claim;
         let is_twin = self.is_twin(&old.target, old) && !self.covers(&old.target);
         let is_new = has_volume && self.claims_image_volumes() && self.image_volumes().is_empty();
         let replaces =
             if is_new { is_twin || dropped.is_certain } else { is_twin && image_volume_path(&old.source).is_some() };
-        (replaces && !self.spec.mode.is_job()).then(|| ("another volume from its image".to_owned(), String::new()))
+        if !replaces {
+            return None;
+        }
+        Some(Substitute { dropped: old, text: "another volume from its image".to_owned(), source: None })
     }
 }
 
 /// Returns the mounts that the services of a stack have on dropped data after a deploy, with their paths.
 fn next_mounts<'a>(state: &'a State, change: &SpecChange<'a>, old: &DataClaim) -> Vec<(DataMount, &'a str)> {
-    let is_unsent =
-        |it: &&Service| change.origin != SpecOrigin::Files && change.specs.iter().all(|(id, _)| *id != it.id);
-    let staying = state.data_users(&old.source).filter(|it| !it.removing).filter(is_unsent);
-    let specs = change.specs.iter().copied().chain(staying.map(|it| (it.id, &it.spec)));
-    let mounts = |(id, spec): (ServiceId, &'a ServiceSpec)| {
+    let mut specs = change.specs.clone();
+    if change.origin != SpecOrigin::Files {
+        for user in state.data_users(&old.source) {
+            let is_sent = change.specs.iter().any(|(id, _)| *id == user.id);
+            if !user.removing && !is_sent {
+                specs.push((user.id, &user.spec));
+            }
+        }
+    }
+    let mut mounts = Vec::new();
+    for (id, spec) in specs {
         let view = DataView::of_spec(state, id, spec);
-        spec.task.data_targets().filter(move |(mount, _)| view.is_mount_of(mount, old))
-    };
-    specs.flat_map(mounts).collect()
+        mounts.extend(spec.task.data_targets().filter(|(mount, _)| view.is_mount_of(mount, old)));
+    }
+    mounts
+}
+
+/// Returns whether the service of `dropped`, or its stack, has left the data of a claim earlier.
+fn was_left_before(claim: &DataClaim, dropped: &DataClaim) -> bool {
+    match claim.state() {
+        ClaimState::Abandoned => claim.service == dropped.service,
+        ClaimState::Left => claim.stack == dropped.stack && claim.left <= dropped.since,
+        _ => false,
+    }
 }

@@ -6,19 +6,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::data::{image_volume_path, is_path};
 use skep_proto::model::stack::{PRE_START_LABEL, stack_of};
-use skep_proto::model::{Mode, ServiceId, ServiceSpec};
+use skep_proto::model::{ServiceId, ServiceSpec};
 use skep_proto::pb;
 
 use super::explain::place_of;
-use super::losses::{DataLoss, is_provided_path, whereabouts};
+use super::losses::{DataLoss, is_provided_path, is_stopped, whereabouts};
 use super::overlap::{is_database, new_overlap};
-use super::replacement::dropped_data;
-use super::tie::short_name;
+use super::replacement::{DroppedData, dropped_data};
+use super::tie::{is_named_volume, short_name};
 use super::writers::{FIRST, OtherWriter};
 use super::{DataClaim, DataView};
 use crate::store::{Change, ClaimState, State};
+
+/// Maximum number of losses, and of places, that the notices for one service name.
+const TOLD_MAX: usize = 3;
 
 /// Says where new specs come from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,39 +76,20 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
     let mut reviewer = DataReviewer { state, change, found: DataReview::default() };
     let stack = change.specs.first().and_then(|(_, spec)| stack_of(&spec.labels)).filter(|_| change.is_deploy());
     let adds_service = change.specs.iter().any(|(_, spec)| state.service_by_name(spec.name.as_str()).is_none());
-    let dropped = stack.filter(|_| adds_service).map(|stack| dropped_data(state, change, stack)).unwrap_or_default();
+    let dropped = match stack {
+        Some(stack) if adds_service => dropped_data(state, change, stack),
+        _ => Vec::new(),
+    };
     for (id, spec) in &change.specs {
         let view = DataView::of_spec(state, *id, spec);
         reviewer.check_own_tasks(&view);
-        let is_shared = |source: &str| {
-            let planned = change.specs.iter().map(|(_, other)| *other);
-            let mut others =
-                planned.chain(state.data_users(source).map(|it| &it.spec)).filter(|it| it.name != spec.name);
-            others.any(|other| other.task.data_mounts().any(|mount| mount.source == source))
-        };
-        let has_image_volume = change.image_volumes.contains(&spec.name.folded());
-        let mut losses = view.losses(has_image_volume, &is_shared);
-        losses.extend(view.left_servers());
-        for loss in view.scale_up() {
-            match (change.origin, &loss.cure) {
-                // After a command, no task would wait for a decision, as it does for a changed mount.
-                (SpecOrigin::Command, Some(cure)) => {
-                    reviewer.refuse(spec, format!("it would get {}; {cure}", loss.message))
-                }
-                _ => losses.push(loss),
-            }
-        }
-        losses.extend(change.volume_paths.get(&spec.name.folded()).and_then(|it| view.undeclared_volume(it)));
-        // A client without flags gets a task that waits for its lost data.
-        if change.origin == SpecOrigin::Files {
-            losses.extend(view.lost_data(change.allows_new_data(spec)));
-        }
-        losses.extend(view.replacement(change, &dropped));
-        reviewer.decide(spec, losses);
+        reviewer.check_losses(&view, &dropped);
         reviewer.check_writers(&view);
     }
     reviewer.announce_removals();
-    if let Some(stack) = stack.filter(|_| change.origin == SpecOrigin::Files) {
+    if change.origin == SpecOrigin::Files
+        && let Some(stack) = stack
+    {
         reviewer.found.records = state.forget_services(stack);
         if !change.hides_other_stacks {
             reviewer.announce_removed_twin(stack);
@@ -120,7 +103,41 @@ fn main_name(spec: &ServiceSpec) -> String {
     spec.labels.get(PRE_START_LABEL).map_or_else(|| spec.name.folded(), |main| main.to_ascii_lowercase())
 }
 
+/// The use of a volume as the files of a stack have it, without the name of the stack.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct VolumeInFiles {
+    service: String,
+    source: String,
+    target: String,
+    image: String,
+}
+
+impl VolumeInFiles {
+    fn of(claim: &DataClaim) -> Self {
+        let short = |name: &str| short_name(name, &claim.stack).to_owned();
+        Self {
+            service: short(&claim.service),
+            source: short(&claim.source),
+            target: short(&claim.target),
+            image: short(&claim.image),
+        }
+    }
+}
+
 impl SpecChange<'_> {
+    /// Returns whether the change lets the service `name` write beside the other service of a hold.
+    fn releases(&self, hold: &DataClaim, name: &str) -> bool {
+        let other = if hold.service == name {
+            &hold.rival
+        } else if hold.rival == name {
+            &hold.service
+        } else {
+            return false;
+        };
+        let are_in_same_files = self.is_deploy() && self.declared.contains(other);
+        self.allows_second_writer || are_in_same_files
+    }
+
     fn allows_new_data(&self, spec: &ServiceSpec) -> bool {
         self.new_data.contains(&main_name(spec)) || self.new_data.contains(&spec.name.folded())
     }
@@ -151,11 +168,52 @@ impl<'a> DataReviewer<'a> {
 
     /// Refuses a spec whose tasks could not start, or would corrupt their own data.
     fn check_own_tasks(&mut self, view: &DataView<'_>) {
-        let overlap = || new_overlap(view.spec, view.live().map(|live| &live.spec));
-        let reason = view.split().or_else(|| overlap().filter(|_| !self.change.allows_second_writer));
-        if let Some(reason) = reason.filter(|_| self.change.origin != SpecOrigin::AutomaticRollback) {
+        if self.change.origin == SpecOrigin::AutomaticRollback {
+            return;
+        }
+        if let Some(reason) = view.split() {
+            self.refuse(view.spec, reason);
+        } else if !self.change.allows_second_writer
+            && let Some(reason) = new_overlap(view.spec, view.live().map(|live| &live.spec))
+        {
             self.refuse(view.spec, reason);
         }
+    }
+
+    /// Finds the data that a spec would leave behind, and decides on it.
+    fn check_losses(&mut self, view: &DataView<'_>, dropped: &[DroppedData<'_>]) {
+        let (change, spec) = (self.change, view.spec);
+        let name = spec.name.folded();
+        let has_image_volume = change.image_volumes.contains(&name);
+        let mut losses = view.losses(has_image_volume, &|source| self.is_mounted_by_others(spec, source));
+        losses.extend(view.left_servers());
+        for loss in view.scale_up() {
+            // After a command, no task would wait for a decision, as it does for a changed mount.
+            if change.origin == SpecOrigin::Command
+                && let Some(cure) = &loss.cure
+            {
+                self.refuse(spec, format!("it would get {}; {cure}", loss.message));
+            } else {
+                losses.push(loss);
+            }
+        }
+        if let Some(paths) = change.volume_paths.get(&name) {
+            losses.extend(view.undeclared_volume(paths));
+        }
+        // A client without flags gets a task that waits for its lost data.
+        if change.origin == SpecOrigin::Files {
+            losses.extend(view.lost_data(change.allows_new_data(spec)));
+        }
+        losses.extend(view.replacement(change, dropped));
+        self.decide(spec, losses);
+    }
+
+    /// Returns whether another service mounts a source, before the change or after it.
+    fn is_mounted_by_others(&self, spec: &ServiceSpec, source: &str) -> bool {
+        let planned = self.change.specs.iter().map(|(_, other)| *other);
+        let stored = self.state.data_users(source).map(|it| &it.spec);
+        let mut others = planned.chain(stored).filter(|other| other.name != spec.name);
+        others.any(|other| other.task.data_mounts().any(|mount| mount.source == source))
     }
 
     /// Refuses a deploy that loses data, unless the user allows it. Otherwise says which data is left.
@@ -170,21 +228,25 @@ impl<'a> DataReviewer<'a> {
         };
         let mut told = BTreeSet::new();
         for DataLoss { message, cure, permit } in losses {
-            let needs_consent = cure.is_some() && change.is_deploy();
-            if let Some(cure) = cure.as_ref().filter(|_| needs_consent && !change.allows_new_data(spec)) {
-                return self.refuse(spec, format!("it would get {message}; {cure}, or use {flag}"));
+            let mut is_held = false;
+            if change.is_deploy()
+                && let Some(cure) = &cure
+            {
+                if !change.allows_new_data(spec) {
+                    return self.refuse(spec, format!("it would get {message}; {cure}, or use {flag}"));
+                }
+                match permit {
+                    Ok(claims) => self.found.claims.extend(claims),
+                    Err(reason) => return self.refuse(spec, format!("it would get {message}; {reason}")),
+                }
+            } else {
+                // Without its permit, the task waits for a decision.
+                is_held = permit.is_ok_and(|claims| !claims.is_empty());
             }
-            let permit = match permit {
-                Err(reason) if needs_consent => return self.refuse(spec, format!("it would get {message}; {reason}")),
-                permit => permit.unwrap_or_default(),
-            };
-            // Without its permit, the task waits for a decision.
-            let is_held = !needs_consent && !permit.is_empty();
-            let is_stopped = spec.mode == Mode::Replicated { replicas: 0 };
-            let text = format!("{} with {message}", if is_held || is_stopped { "would start" } else { "starts" });
-            self.found.claims.extend(permit.into_iter().filter(|_| needs_consent));
+            let verb = if is_held || is_stopped(spec) { "would start" } else { "starts" };
+            let text = format!("{verb} with {message}");
             // A service with many slots would fill the screen.
-            if told.len() >= 3 || !told.insert(message) {
+            if told.len() >= TOLD_MAX || !told.insert(message) {
                 continue;
             }
             if cure.is_some() && change.is_rollback() {
@@ -202,27 +264,25 @@ impl<'a> DataReviewer<'a> {
     fn check_writers(&mut self, view: &DataView<'a>) {
         let (state, change) = (self.state, self.change);
         let name = view.spec.name.folded();
-        let is_declared = |other: &String| change.is_deploy() && change.declared.contains(other);
+        let before = view.live().map(|live| DataView::of(state, live, live.current()));
         for (mount, target) in view.written_targets() {
             let source = view.source_in(&mount, FIRST);
             let holds = || state.claims().on_slot(&source, FIRST).filter(|it| it.is_hold());
-            let is_released = |it: &&DataClaim| {
-                let other =
-                    [(&it.service, &it.rival), (&it.rival, &it.service)].into_iter().find(|(own, _)| **own == name);
-                other.is_some_and(|(_, other)| change.allows_second_writer || is_declared(other))
-            };
-            self.found.claims.extend(holds().filter(is_released).map(|hold| state.released(hold)));
-            let is_held = holds().any(|it| it.service == name);
-            let is_writer = view.live().is_some_and(|live| {
-                let view = DataView::of(state, live, live.current());
-                view.written_targets().any(|(mount, _)| view.source_in(&mount, FIRST) == source)
-            });
+            for hold in holds() {
+                if change.releases(hold, &name) {
+                    self.found.claims.push(state.released(hold));
+                }
+            }
+            let is_writer = before.is_some_and(|before| before.target_of(&source).is_some());
             // A task that waits for a rival says so itself, and a command that keeps the mount declares nothing.
-            if is_writer && (!is_held || !change.is_deploy()) {
+            let is_held_in_deploy = change.is_deploy() && holds().any(|it| it.service == name);
+            if is_writer && !is_held_in_deploy {
                 continue;
             }
-            for other in view.other_writers(&source, target, mount.is_per_slot) {
-                if !change.declared.contains(&other.claim.service) && !change.removed.contains(&other.claim.service) {
+            for other in view.other_writers(&source, target, &mount) {
+                let other_name = &other.claim.service;
+                let is_part_of_change = change.declared.contains(other_name) || change.removed.contains(other_name);
+                if !is_part_of_change {
                     self.decide_on_writer(view, &other);
                 }
             }
@@ -271,69 +331,88 @@ impl<'a> DataReviewer<'a> {
 
     /// Records that a service may write beside the rival of a hold.
     fn declare(&mut self, mut hold: DataClaim) {
-        let earlier = self.found.claims.iter().rfind(|it| it.key() == hold.key());
-        if earlier.is_none_or(|it| !it.is_hold()) {
-            hold.partners = earlier.map_or(hold.partners, |it| it.partners.clone());
-            self.found.claims.push(self.state.released(&hold));
+        if let Some(earlier) = self.found.claims.iter().rfind(|it| it.key() == hold.key()) {
+            // The service must still wait for another rival.
+            if earlier.is_hold() {
+                return;
+            }
+            hold.partners.clone_from(&earlier.partners);
         }
+        self.found.claims.push(self.state.released(&hold));
     }
 
     /// Says which data the removed services leave. A deploy names only the volumes that are hard to find.
     fn announce_removals(&mut self) {
         let (state, change) = (self.state, self.change);
         for live in change.removed.iter().filter_map(|name| state.service_by_name(name)) {
-            let is_left = |old: &&DataClaim| {
-                let is_taken =
-                    |(id, spec): &(ServiceId, &ServiceSpec)| DataView::of_spec(state, *id, spec).writes_data_of(old);
-                let is_named = state.has_image_volume(old) || (change.is_rollback() && !is_provided_path(state, old));
-                is_named && old.is_filled() && state.claimant(old).is_some() && !change.specs.iter().any(is_taken)
-            };
-            let claims = state.claims().of_service(&live.spec.name.folded()).filter(is_left);
-            let places: BTreeSet<String> = claims.map(|old| whereabouts(state, old)).collect();
-            for place in places.iter().take(3) {
+            let claims = state.claims().of_service(&live.spec.name.folded());
+            let left = claims.filter(|old| self.is_worth_naming(old) && self.is_left_behind(old));
+            let places: BTreeSet<String> = left.map(|old| whereabouts(state, old)).collect();
+            for place in places.iter().take(TOLD_MAX) {
                 self.notice(&live.spec, &format!("leaves its data in {place}"));
             }
         }
     }
 
+    fn is_worth_naming(&self, old: &DataClaim) -> bool {
+        let is_hard_to_find = self.state.has_image_volume(old);
+        is_hard_to_find || (self.change.is_rollback() && !is_provided_path(self.state, old))
+    }
+
+    /// Returns whether a service writes the files of a claim, and no new spec goes on with them.
+    fn is_left_behind(&self, old: &DataClaim) -> bool {
+        if !old.is_filled() || self.state.claimant(old).is_none() {
+            return false;
+        }
+        let mut views = self.change.specs.iter().map(|(id, spec)| DataView::of_spec(self.state, *id, spec));
+        !views.any(|view| view.writes_data_of(old))
+    }
+
     /// Adds one notice if a new stack has the same volumes in the same services as a removed one with data.
     fn announce_removed_twin(&mut self, stack: &str) {
-        let (state, specs) = (self.state, &self.change.specs);
-        if state.services_of_stack(stack).any(|it| !it.removing) {
+        let state = self.state;
+        let is_removed = |stack: &str| state.services_of_stack(stack).all(|it| it.removing);
+        if !is_removed(stack) {
             return;
         }
-        let is_volume = |source: &str| !is_path(source) && image_volume_path(source).is_none();
-        let in_files = |it: &DataClaim| {
-            [&it.service, &it.source, &it.target, &it.image].map(|name| short_name(name, &it.stack).to_owned())
-        };
-        let mut own = BTreeSet::new();
-        for (id, spec) in specs {
-            let view = DataView::of_spec(state, *id, spec);
-            for (mount, target) in view.written_targets().filter(|(mount, _)| is_volume(&mount.source)) {
-                let source = view.source_in(&mount, FIRST);
-                if state.data_holders(&source).next().is_some() || state.claims().on_source(&source).next().is_some() {
-                    return;
-                }
-                own.insert(in_files(&view.new_claim(&source, target, FIRST, DataClaim::ANY_NODE)));
-            }
-        }
+        let Some(own) = self.new_volumes() else { return };
         let mut others: BTreeMap<&str, Vec<&DataClaim>> = BTreeMap::new();
-        for claim in state.claims().iter().filter(|it| it.state() == ClaimState::Left && !it.stack.is_empty()) {
-            if claim.slot == FIRST && is_volume(&claim.source) && !claim.stack.eq_ignore_ascii_case(stack) {
+        for claim in state.claims().iter().filter(|it| it.state() == ClaimState::Left) {
+            let is_of_other_stack = !claim.stack.is_empty() && !claim.stack.eq_ignore_ascii_case(stack);
+            if is_of_other_stack && claim.slot == FIRST && is_named_volume(&claim.source) {
                 others.entry(&claim.stack).or_default().push(claim);
             }
         }
-        others.retain(|name, claims| {
-            state.services_of_stack(name).all(|it| it.removing)
-                && claims.iter().map(|it| in_files(it)).collect::<BTreeSet<_>>() == own
-        });
-        if let Some(old) = others.into_values().flatten().filter(|it| it.is_filled()).max_by_key(|it| it.left) {
+        let volumes_of = |claims: &[&DataClaim]| claims.iter().map(|it| VolumeInFiles::of(it)).collect::<BTreeSet<_>>();
+        others.retain(|name, claims| is_removed(name) && volumes_of(claims) == own);
+        let filled = others.into_values().flatten().filter(|it| it.is_filled());
+        if let Some(old) = filled.max_by_key(|it| it.left) {
             let text = format!(
                 "stack {stack} starts empty; the removed stack {} has left {}",
                 old.stack,
                 place_of(state, old)
             );
-            self.found.notices.push((specs[0].1.name.to_string(), text));
+            let (_, first) = self.change.specs[0];
+            self.found.notices.push((first.name.to_string(), text));
         }
+    }
+
+    /// Returns the named volumes that the new specs write, or `None` if one of them exists already.
+    fn new_volumes(&self) -> Option<BTreeSet<VolumeInFiles>> {
+        let state = self.state;
+        let mut volumes = BTreeSet::new();
+        for (id, spec) in &self.change.specs {
+            let view = DataView::of_spec(state, *id, spec);
+            for (mount, target) in view.written_targets().filter(|(mount, _)| is_named_volume(&mount.source)) {
+                let source = view.source_in(&mount, FIRST);
+                let is_reported = state.data_holders(&source).next().is_some();
+                let is_claimed = state.claims().on_source(&source).next().is_some();
+                if is_reported || is_claimed {
+                    return None;
+                }
+                volumes.insert(VolumeInFiles::of(&view.new_claim(&source, target, FIRST, DataClaim::ANY_NODE)));
+            }
+        }
+        Some(volumes)
     }
 }

@@ -43,6 +43,19 @@ pub(crate) enum TieCause<'a> {
     Rival(&'a DataClaim),
 }
 
+/// Sorts the claims that a new slot can inherit. It takes the greatest one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct InheritanceRank {
+    /// Whether the claim has the name of the slot's service.
+    is_own: bool,
+    /// Whether another service still writes the data.
+    has_owner: bool,
+    /// The Raft index at which the service of the claim was removed.
+    left: u64,
+    /// An older copy has the higher rank.
+    since: Reverse<u64>,
+}
+
 /// Returns the name of an image without its tag and digest.
 pub(crate) fn repository_of(spec: &ServiceSpec) -> &str {
     image_repository(&spec.task.container.image)
@@ -50,9 +63,24 @@ pub(crate) fn repository_of(spec: &ServiceSpec) -> &str {
 
 /// Returns the name that a service or a volume has in the files of its stack.
 pub(super) fn short_name<'n>(name: &'n str, stack: &str) -> &'n str {
-    let is_prefix =
-        |(start, rest): &(&str, &str)| start.eq_ignore_ascii_case(stack) && rest.starts_with(['_', '/', '-']);
-    name.split_at_checked(stack.len()).filter(is_prefix).map_or(name, |it| it.1)
+    let Some((start, rest)) = name.split_at_checked(stack.len()) else { return name };
+    let has_prefix = start.eq_ignore_ascii_case(stack) && rest.starts_with(['_', '/', '-']);
+    if has_prefix { rest } else { name }
+}
+
+/// Returns whether a source is a volume with a name.
+pub(super) fn is_named_volume(source: &str) -> bool {
+    !is_path(source) && image_volume_path(source).is_none()
+}
+
+/// Returns whether the source of a mount has another name on each node.
+pub(super) fn depends_on_node(mount: &DataMount) -> bool {
+    mount.source.contains(".Node.")
+}
+
+/// Returns whether the name of a source still has a placeholder.
+pub(super) fn has_placeholder(source: &str) -> bool {
+    source.contains("{{")
 }
 
 /// Returns whether two paths in a container are equal, apart from their spelling.
@@ -74,7 +102,10 @@ impl<'a> DataView<'a> {
     fn tie(&self, mount: &DataMount, target: &'a str, slot: Slot) -> Option<DataTie<'a>> {
         // A wait for a rival that had no data yet says nothing about the copy to use afterwards.
         let own = self.own_claim(mount, slot).filter(|own| !own.only_waits());
-        let source = own.map_or_else(|| self.source_in(mount, slot), |claim| claim.source.clone());
+        let source = match own {
+            Some(claim) => claim.source.clone(),
+            None => self.source_in(mount, slot),
+        };
         let cause = match (self.hold(mount), own) {
             (Some(hold), _) => TieCause::Rival(hold),
             (None, Some(own)) if self.state.is_binding(own) => TieCause::Claim(own),
@@ -95,52 +126,71 @@ impl<'a> DataView<'a> {
         if let Some(claim) = self.inherited_claim(mount, source, slot).or_else(|| self.common_copy(mount, source)) {
             return Some(TieCause::Claim(claim));
         }
-        if let Some(node) = self.moved_from(source).filter(|_| !self.spec.mode.is_global()) {
+        if !self.spec.mode.is_global()
+            && let Some(node) = self.moved_from(source)
+        {
             return Some(TieCause::Moved(node));
         }
-        let replaced = |slot| self.replaced_claim(source, target, slot);
         // A further replica must not make the decision for which the first one waits.
         let is_further = matches!(slot, Slot::Replica(2..)) && !mount.is_per_slot;
-        let old = replaced(slot).or_else(|| replaced(Slot::Replica(1)).filter(|_| is_further))?;
+        let old = match self.replaced_claim(source, target, slot) {
+            Some(old) => old,
+            None if is_further => self.replaced_claim(source, target, Slot::Replica(1))?,
+            None => return None,
+        };
         if self.can_hand_over(old) {
             return Some(TieCause::HandsOver(old));
         }
         // A user who changes a mount of a single service names the new source on purpose.
         let waits = stack_of(&self.spec.labels).is_some() && self.task.placement.volume_move_after.is_none();
-        waits.then_some(TieCause::Replaces(old))
+        if waits { Some(TieCause::Replaces(old)) } else { None }
     }
 
     /// Returns whether the replicas may all run beside one copy of a volume.
     pub(super) fn stays_together(&self, mount: &DataMount, source: &str) -> bool {
+        if !self.has_several_replicas() {
+            return false;
+        }
+        if !is_named_volume(source) || depends_on_node(mount) {
+            return false;
+        }
         let placement = &self.task.placement;
-        self.has_several_replicas()
-            && !is_path(source)
-            && image_volume_path(source).is_none()
-            && !mount.source.contains(".Node.")
-            && placement.spread.is_empty()
-            && placement.volume_move_after.is_none()
-            && !self.avoids(self.spec)
-            && self.fits_on_one_node()
-            && !self.task.data_targets().any(|(_, target)| is_database(self.spec, target))
+        let must_spread = !placement.spread.is_empty() || self.avoids(self.spec) || !self.fits_on_one_node();
+        if must_spread || placement.volume_move_after.is_some() {
+            return false;
+        }
+        let has_database = self.task.data_targets().any(|(_, target)| is_database(self.spec, target));
+        !has_database
     }
 
     /// Returns the node with the only files under the name of a volume, if all replicas may run there. Unlike
     /// [`Self::common_copy`], this also finds a copy that no slot has used, such as a restored one.
     pub(super) fn common_node(&self, mount: &DataMount, source: &str) -> Option<NodeId> {
-        let mark = |node: NodeId| mark_on(self.state.node(node)?, source);
-        let is_filled = |node: &NodeId| mark(*node).is_some_and(|it| it.content == DataContent::Filled);
+        let is_filled = |node: &NodeId| self.mark(*node, source).is_some_and(|it| it.content == DataContent::Filled);
         let mut filled = self.local_holders(source).filter(is_filled);
-        let first = filled.next().filter(|node| self.allows(*node) && filled.next().is_none())?;
-        (mount.is_written && self.stays_together(mount, source)).then_some(first)
+        let first = filled.next()?;
+        let is_only_choice = self.allows(first) && filled.next().is_none();
+        if is_only_choice && mount.is_written && self.stays_together(mount, source) { Some(first) } else { None }
+    }
+
+    /// Returns the mark that a node has reported for a source, or `None` if it is unknown.
+    fn mark(&self, node: NodeId, source: &str) -> Option<DataMark> {
+        mark_on(self.state.node(node)?, source)
     }
 
     /// Returns the only copy with files of a volume that all replicas mount, if they may all run beside it.
     pub(super) fn common_copy(&self, mount: &DataMount, source: &str) -> Option<&'a DataClaim> {
-        let claims =
-            self.stays_together(mount, source).then(|| self.state.claims().of_service(&self.spec.name.folded()))?;
+        if !self.stays_together(mount, source) {
+            return None;
+        }
+        let claims = self.state.claims().of_service(&self.spec.name.folded());
         let mut filled = claims.filter(|it| it.source == source && it.is_filled());
-        let first = filled.next().filter(|it| !it.is_shared && matches!(it.slot, Slot::Replica(_)))?;
-        filled.all(|other| other.mark.id == first.mark.id).then_some(first)
+        let first = filled.next()?;
+        if first.is_shared || matches!(first.slot, Slot::Node(_)) {
+            return None;
+        }
+        let is_only_copy = filled.all(|other| other.mark.id == first.mark.id);
+        if is_only_copy { Some(first) } else { None }
     }
 
     /// Returns the source of a mount in a slot. It keeps the placeholders of an unknown node.
@@ -153,7 +203,7 @@ impl<'a> DataView<'a> {
 
     /// Returns the source of a mount on a node. `hostname` stands in for a node that was removed.
     pub(crate) fn source_on(&self, mount: &DataMount, slot: Slot, node: NodeId, hostname: &str) -> String {
-        if !mount.source.contains("{{") {
+        if !has_placeholder(&mount.source) {
             return mount.source.clone();
         }
         let description = self.state.node(node).map(|node| &node.description);
@@ -190,50 +240,80 @@ impl<'a> DataView<'a> {
         let claim = self.own_claim(mount, Slot::Replica(1)).filter(|claim| claim.is_hold())?;
         let rival = self.state.service_by_name(&claim.rival)?;
         let writes = DataView::of(self.state, rival, rival.current()).writes_data_of(claim);
-        (writes && self.state.may_write(rival)).then_some(claim)
+        if writes && self.state.may_write(rival) { Some(claim) } else { None }
     }
 
     /// Returns the claim of another service whose data a new slot uses: that of a single replica
     /// with the same source, or else the last one that a service has left behind.
     pub(super) fn inherited_claim(&self, mount: &DataMount, source: &str, slot: Slot) -> Option<&'a DataClaim> {
         let claims = self.state.claims();
-        let is_alone = !self.spec.mode.is_global() && (self.spec.mode.is_single() || mount.is_per_slot);
-        let candidates: Vec<&DataClaim> =
-            if is_alone { claims.on_source(source).collect() } else { claims.on_slot(source, slot).collect() };
-        let rank = |claim: &'a DataClaim| {
-            let owner = self.state.claimant(claim).filter(|owner| owner.id != self.id);
-            let is_partner = |owner: &Service| {
-                let has_one_copy = owner.spec.mode.is_single() || owner.spec.task.has_slot_data();
-                is_alone && has_one_copy && !self.avoids(&owner.spec) && self.is_current_claim(owner, claim)
-            };
-            let is_allowed = match self.state.node(claim.node) {
-                Some(node) => claim.is_shared || self.task.placement.allows(node),
-                None => !self.task.placement.is_constrained(),
-            };
-            let is_own = claim.service == self.spec.name.folded();
-            let fits = owner.map_or(claim.is_filled(), is_partner) && (is_allowed || is_own);
-            (fits && self.state.is_binding(claim)).then_some((
-                is_own,
-                owner.is_some(),
-                claim.left,
-                Reverse(claim.since),
-            ))
+        let candidates: Vec<&DataClaim> = if self.is_alone_on(mount) {
+            claims.on_source(source).collect()
+        } else {
+            claims.on_slot(source, slot).collect()
         };
-        let ranked = candidates.into_iter().filter_map(|claim| Some((rank(claim)?, claim)));
+        let ranked = candidates.into_iter().filter_map(|claim| Some((self.inheritance_rank(mount, claim)?, claim)));
         ranked.max_by_key(|(rank, _)| *rank).map(|(_, claim)| claim)
+    }
+
+    /// Returns the first claim that the first replica inherits for one of its mounts.
+    pub(super) fn first_inherited_claim(&self) -> Option<&'a DataClaim> {
+        let first = Slot::Replica(1);
+        self.written_targets()
+            .find_map(|(mount, _)| self.inherited_claim(&mount, &self.source_in(&mount, first), first))
+    }
+
+    /// Returns whether only one slot of this service uses the source of a mount.
+    fn is_alone_on(&self, mount: &DataMount) -> bool {
+        !self.spec.mode.is_global() && (self.spec.mode.is_single() || mount.is_per_slot)
+    }
+
+    /// Returns the rank of a claim for a new slot, or `None` if the slot cannot inherit it.
+    fn inheritance_rank(&self, mount: &DataMount, claim: &DataClaim) -> Option<InheritanceRank> {
+        let owner = self.state.claimant(claim).filter(|owner| owner.id != self.id);
+        let is_offered = match owner {
+            Some(owner) => self.is_alone_on(mount) && self.can_share_copy(owner, claim),
+            None => claim.is_filled(),
+        };
+        if !is_offered {
+            return None;
+        }
+        let is_own = claim.service == self.spec.name.folded();
+        let may_go_there = is_own || self.allows_place_of(claim);
+        if !may_go_there || !self.state.is_binding(claim) {
+            return None;
+        }
+        Some(InheritanceRank { is_own, has_owner: owner.is_some(), left: claim.left, since: Reverse(claim.since) })
+    }
+
+    /// Returns whether a slot of this service can run beside the owner of a claim, on the same copy.
+    fn can_share_copy(&self, owner: &Service, claim: &DataClaim) -> bool {
+        let has_one_copy = owner.spec.mode.is_single() || owner.spec.task.has_slot_data();
+        has_one_copy && !self.avoids(&owner.spec) && self.is_current_claim(owner, claim)
+    }
+
+    /// Returns whether the constraints let tasks reach the data of a claim.
+    fn allows_place_of(&self, claim: &DataClaim) -> bool {
+        match self.state.node(claim.node) {
+            Some(node) => claim.is_shared || self.task.placement.allows(node),
+            None => !self.task.placement.is_constrained(),
+        }
     }
 
     /// Returns whether a service uses the copy of this claim, and not only did so with more replicas.
     fn is_current_claim(&self, owner: &Service, claim: &DataClaim) -> bool {
-        let current = self.state.slots_by_data_age(owner).first().copied();
-        owner.spec.task.has_slot_data() || claim.slot == current.unwrap_or_else(|| self.state.only_slot(owner))
+        if owner.spec.task.has_slot_data() {
+            return true;
+        }
+        let oldest = self.state.slots_by_data_age(owner).first().copied();
+        claim.slot == oldest.unwrap_or_else(|| self.state.only_slot(owner))
     }
 
     /// Returns whether a node has files under this name. An unknown content counts as files.
     pub(crate) fn has_files(&self, node: NodeId, source: &str) -> bool {
-        let mark = self.state.node(node).and_then(|node| mark_on(node, source));
         let exists = self.kind(node, source).is_some_and(|kind| kind.is_local() || kind == DataKind::Shared);
-        exists && mark.is_none_or(|mark| mark.content != DataContent::Empty)
+        let is_empty = self.mark(node, source).is_some_and(|mark| mark.content == DataContent::Empty);
+        exists && !is_empty
     }
 
     /// Returns whether any node has files under this name.
@@ -243,14 +323,17 @@ impl<'a> DataView<'a> {
 
     /// Returns a node with an old copy of a volume, if the newer copy is on no node and was not deleted.
     fn moved_from(&self, source: &str) -> Option<NodeId> {
-        let holders = || self.state.data_holders(source);
-        let id_on = |node: NodeId| mark_on(self.state.node(node)?, source)?.id;
-        let (old, _) = holders().find(|(node, kind)| *kind == DataKind::Old && id_on(*node).is_some())?;
-        let id = id_on(old)?;
-        let is_newer = |node: NodeId| self.has_files(node, source) || id_on(node) == Some(id);
-        let is_found = holders().any(|(node, kind)| kind != DataKind::Old && is_newer(node));
-        let is_deleted = || self.state.nodes().any(|node| node.description.data.marks.deleted.contains(&id));
-        (!is_found && !is_deleted()).then_some(old)
+        let id_on = |node: NodeId| self.mark(node, source)?.id;
+        let mut old_copies = self.state.data_holders(source).filter(|(_, kind)| *kind == DataKind::Old);
+        let (old, id) = old_copies.find_map(|(node, _)| Some((node, id_on(node)?)))?;
+        for (node, kind) in self.state.data_holders(source) {
+            let has_newer_copy = kind != DataKind::Old && (self.has_files(node, source) || id_on(node) == Some(id));
+            if has_newer_copy {
+                return None;
+            }
+        }
+        let is_deleted = self.state.nodes().any(|node| node.description.data.marks.deleted.contains(&id));
+        if is_deleted { None } else { Some(old) }
     }
 
     /// Returns the data that a slot has had at this place in its container, if the new source is empty.
@@ -260,21 +343,52 @@ impl<'a> DataView<'a> {
         let is_replaced =
             |old: &&DataClaim| is_same_path(&old.target, target) && old.is_filled() && !self.writes_data_of(old);
         let old = claims.of_slot(&name, slot).filter(is_replaced).max_by_key(|old| self.state.recency(old))?;
-        let is_usable = |node: NodeId| self.allows(node) && !matches!(slot, Slot::Node(own) if own != node);
+        let is_plain_source = !has_placeholder(source) && image_volume_path(source).is_none();
+        let is_permitted = claims.get(source, slot, &name).is_some_and(|own| !own.is_void());
+        if !is_plain_source || is_permitted || self.has_provided_files(source, slot) {
+            return None;
+        }
+        Some(old)
+    }
+
+    /// Returns whether a node on which a slot may run has files in a source that can be the slot's old data.
+    fn has_provided_files(&self, source: &str, slot: Slot) -> bool {
+        let claims = self.state.claims();
+        let name = self.spec.name.folded();
         // The files that a new slot has written are not the old data.
-        let is_new_slot =
+        let is_of_new_slot =
             |it: &DataClaim| it.service == name && claims.of_slot(&name, it.slot).all(|it| it.source == source);
-        let is_provided = |node: NodeId| self.has_files(node, source) && !claims.on_node(node).any(is_new_slot);
-        let is_filled = self.state.data_holders(source).any(|(node, _)| is_usable(node) && is_provided(node));
-        let is_allowed = claims.get(source, slot, &name).is_some_and(|own| !own.is_void());
-        (!is_filled && !is_allowed && !source.contains("{{") && image_volume_path(source).is_none()).then_some(old)
+        for (node, _) in self.state.data_holders(source) {
+            let is_of_other_slot = matches!(slot, Slot::Node(own) if own != node);
+            if is_of_other_slot || !self.allows(node) {
+                continue;
+            }
+            if self.has_files(node, source) && !claims.on_node(node).any(is_of_new_slot) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns the time at which a slot stops waiting for its data, if its spec allows that.
     pub(super) fn end_of(&self, tie: &DataTie<'_>, waits_since: Moment) -> Option<Moment> {
-        let after = self.task.placement.volume_move_after.filter(|_| !matches!(tie.cause, TieCause::Rival(_)))?;
-        let ends: Option<Vec<Moment>> = tie.nodes.iter().map(|node| self.gives_up_at(*node, waits_since)).collect();
-        Some(ends?.into_iter().max().unwrap_or(end_of_wait(waits_since, after)))
+        let after = self.task.placement.volume_move_after?;
+        if matches!(tie.cause, TieCause::Rival(_)) {
+            return None;
+        }
+        if tie.nodes.is_empty() {
+            return Some(end_of_wait(waits_since, after));
+        }
+        self.gives_up_all_at(&tie.nodes, waits_since)
+    }
+
+    /// Returns the time at which a task has given up each of these nodes, or `None` if it keeps waiting for one.
+    pub(super) fn gives_up_all_at(&self, nodes: &BTreeSet<NodeId>, waits_since: Moment) -> Option<Moment> {
+        let mut last = Moment::default();
+        for node in nodes {
+            last = last.max(self.gives_up_at(*node, waits_since)?);
+        }
+        Some(last)
     }
 
     /// Returns a claim of a slot on whatever a node has under the name of a source.

@@ -27,8 +27,15 @@ impl DataView<'_> {
         nodes.filter(|node| self.is_open(node)).map(|node| node.id).collect()
     }
 
-    fn is_open(&self, node: &Node) -> bool {
-        node.accepts_tasks() && self.task.placement.allows(node)
+    /// Returns whether a node has the resources for the replicas that it does not have yet.
+    fn has_room_for_all(&self, node: &Node, replicas: u32) -> bool {
+        let usage = self.state.usage(node.id);
+        let present = usage.by_service.get(&self.id).copied().unwrap_or(0);
+        let missing = u64::from(replicas.saturating_sub(present));
+        let free_cpus = node.description.resources.nano_cpus.saturating_sub(usage.nano_cpus);
+        let free_memory = node.description.resources.memory_bytes.saturating_sub(usage.memory_bytes);
+        let each = &self.task.reservations;
+        free_cpus >= each.nano_cpus.saturating_mul(missing) && free_memory >= each.memory_bytes.saturating_mul(missing)
     }
 
     /// Returns the nodes on which all replicas can share a volume that has no files yet. Without any, they spread.
@@ -39,23 +46,26 @@ impl DataView<'_> {
         }
         let Mode::Replicated { replicas } = self.spec.mode else { return BTreeSet::new() };
         let used = self.open_nodes_of(&[self.id].into());
-        let has_room = |node: &Node| {
-            let (usage, has, needs) = (self.state.usage(node.id), &node.description.resources, &self.task.reservations);
-            let missing = u64::from(replicas.saturating_sub(usage.by_service.get(&self.id).copied().unwrap_or(0)));
-            has.nano_cpus.saturating_sub(usage.nano_cpus) >= needs.nano_cpus.saturating_mul(missing)
-                && has.memory_bytes.saturating_sub(usage.memory_bytes) >= needs.memory_bytes.saturating_mul(missing)
-        };
-        let nodes = self.state.nodes().filter(|node| used.iter().all(|id| *id == node.id));
-        nodes.filter(|node| self.is_open(node) && has_room(node)).map(|node| node.id).collect()
+        let mut nodes = BTreeSet::new();
+        for node in self.state.nodes() {
+            let runs_elsewhere = used.iter().any(|id| *id != node.id);
+            if !runs_elsewhere && self.is_open(node) && self.has_room_for_all(node, replicas) {
+                nodes.insert(node.id);
+            }
+        }
+        nodes
     }
 
     /// Sends a single replica to the other users of its caches, unless its data or their absence forbids that.
     pub(super) fn join_cache_users(&self, all: &mut DataNeeds) {
+        if !self.spec.mode.is_single() {
+            return;
+        }
         let caches = self.task.data_targets().filter(|(mount, target)| self.is_cache_mount(mount, target));
-        for source in caches.map(|(mount, _)| mount.source).filter(|_| self.spec.mode.is_single()) {
+        for source in caches.map(|(mount, _)| mount.source) {
             let others: BTreeSet<ServiceId> = self.partners(&source).map(|other| other.id).collect();
             let mut nodes = self.open_nodes_of(&others);
-            nodes.retain(|id| self.state.node(*id).is_some_and(|node| all.lacking(node).is_none()));
+            nodes.retain(|id| self.meets(all, *id));
             if nodes.is_empty() {
                 all.undecided.extend(others);
             } else {

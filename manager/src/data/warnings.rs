@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::data::{is_path, source_text};
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DataMount, Mode, NodeId, Service, ServiceId, ServiceSpec, Task};
+use skep_proto::model::{DataMount, NodeId, Service, ServiceId, ServiceSpec, Task};
 
 use super::DataView;
+use super::binding::is_placed;
 use super::explain::name_of;
+use super::losses::is_stopped;
 use crate::store::State;
 
 /// Maximum number of nodes, and of slots, that a message names.
@@ -49,7 +51,7 @@ pub(crate) fn data_warnings(
     (id, spec): (ServiceId, &ServiceSpec),
     planned: &[&ServiceSpec],
 ) -> Vec<String> {
-    if spec.task.data_mounts().next().is_none() || spec.mode == (Mode::Replicated { replicas: 0 }) {
+    if spec.task.data_mounts().next().is_none() || is_stopped(spec) {
         return Vec::new();
     }
     let view = DataView::of_spec(state, id, spec);
@@ -67,16 +69,25 @@ pub(crate) fn data_warnings(
 impl<'a> DataView<'a> {
     /// Returns a warning for the first slots that wait for their data.
     fn absences(&self) -> Vec<String> {
-        let mut seen = BTreeSet::new();
-        let reasons = self.slots().into_iter().take(CHECKED_MAX).filter_map(|slot| self.reason(slot, None));
-        let reasons = reasons.filter(|reason| seen.insert(reason.clone()));
-        reasons.take(NAMED_MAX).map(|reason| format!("service {} {reason}", self.spec.name)).collect()
+        let mut reasons = Vec::new();
+        for slot in self.slots().into_iter().take(CHECKED_MAX) {
+            let Some(reason) = self.reason(slot, None) else { continue };
+            if !reasons.contains(&reason) {
+                reasons.push(reason);
+            }
+            if reasons.len() == NAMED_MAX {
+                break;
+            }
+        }
+        reasons.iter().map(|reason| format!("service {} {reason}", self.spec.name)).collect()
     }
 
     fn start_first_warning(&self) -> Option<String> {
-        let is_data = |mount: &DataMount| mount.is_written && self.data_targets().any(|(it, _)| it == *mount);
-        let mut written = self.spec.task.owned_mounts(self.spec.mode).filter(is_data);
-        let source = source_text(&written.next().filter(|_| self.spec.update.start_first)?.source);
+        if !self.spec.update.start_first {
+            return None;
+        }
+        let written = self.spec.task.owned_mounts(self.spec.mode).find(|it| it.is_written && self.is_data(it))?;
+        let source = source_text(&written.source);
         Some(format!(
             "an update of service {} runs two tasks on {source} at the same time; a database needs the update order \
              stop-first",
@@ -84,8 +95,8 @@ impl<'a> DataView<'a> {
         ))
     }
 
-    /// Returns the other services that mount a source, and whether one of them writes it.
-    fn other_users(&self, source: &str, planned: &[&'a ServiceSpec]) -> (Vec<&'a ServiceSpec>, bool) {
+    /// Returns the other services that mount a source.
+    fn other_users(&self, source: &str, planned: &[&'a ServiceSpec]) -> Vec<&'a ServiceSpec> {
         let stored = self.state.data_users(source).filter(|other| !other.removing).map(|other| &other.spec);
         // A plan has all services that its stack keeps.
         let is_outside = |other: &&ServiceSpec| stack_of(&other.labels) != stack_of(&self.spec.labels);
@@ -93,61 +104,80 @@ impl<'a> DataView<'a> {
         let mut by_name: BTreeMap<String, &ServiceSpec> =
             stored.chain(planned.iter().copied()).map(|spec| (spec.name.folded(), spec)).collect();
         by_name.remove(&self.spec.name.folded());
-        let mounts = |spec: &ServiceSpec, must_write: bool| {
-            let mut mounts = spec.task.data_mounts().filter(|mount| !mount.source.contains(".Service.ID"));
-            mounts.any(|mount| (mount.is_written || !must_write) && mount.source_of(self.id, spec, 1) == source)
-        };
-        let partners: Vec<&ServiceSpec> = by_name.into_values().filter(|spec| mounts(spec, false)).collect();
-        let has_writer = partners.iter().any(|spec| mounts(spec, true));
-        (partners, has_writer)
+        by_name.into_values().filter(|other| self.mounts_of(other, source).next().is_some()).collect()
+    }
+
+    /// Returns the mounts that another service has on a source. A name with the id of that service is its own.
+    fn mounts_of(&self, other: &ServiceSpec, source: &str) -> impl Iterator<Item = DataMount> {
+        let common = other.task.data_mounts().filter(|mount| !mount.source.contains(".Service.ID"));
+        common.filter(move |mount| mount.source_of(self.id, other, 1) == source)
     }
 
     /// Returns the most important warning about one source that is not on shared storage.
     fn warning(&self, mount: &DataMount, source: &str, planned: &[&'a ServiceSpec]) -> Option<String> {
-        let is_written = mount.is_written;
-        let (partners, has_writer) = self.other_users(source, planned);
-        let (name, text) = (&self.spec.name, source_text(source));
-        let holders: BTreeSet<NodeId> = self.local_holders(source).collect();
-        // A path about which no node has reported may be on shared storage.
-        if self.spec.mode.is_global() || !(is_written || has_writer) || (is_path(source) && holders.is_empty()) {
+        if self.spec.mode.is_global() {
             return None;
         }
-        if let Some((other, why)) = partners.iter().find_map(|other| Some((other, self.separation(other, source)?))) {
-            return Some(format!(
-                "services {name} and {} share {text}, but cannot run together because {why}; each node has its own copy",
-                other.name
-            ));
+        let partners = self.other_users(source, planned);
+        let writes = |other: &&ServiceSpec| self.mounts_of(other, source).any(|it| it.is_written);
+        let has_writer = mount.is_written || partners.iter().any(writes);
+        let holders: BTreeSet<NodeId> = self.local_holders(source).collect();
+        // A path about which no node has reported may be on shared storage.
+        let may_be_shared = is_path(source) && holders.is_empty();
+        if !has_writer || may_be_shared {
+            return None;
+        }
+        for other in &partners {
+            if let Some(why) = self.separation(other, source) {
+                let (name, text) = (&self.spec.name, source_text(source));
+                return Some(format!(
+                    "services {name} and {} share {text}, but cannot run together because {why}; each node has its \
+                     own copy",
+                    other.name
+                ));
+            }
         }
         if !self.spec.mode.is_single() {
             return Some(self.replicas_sentence(mount, source, &partners));
         }
-        let copies = self.copies(source);
-        if let Some((home, _)) = self.only_home() {
-            if !holders.contains(&home) {
-                return None;
-            }
-            let is_choice = |node: &NodeId| *node != home && self.allows(*node);
-            let others: BTreeSet<NodeId> =
-                holders.into_iter().filter(|node| !is_path(source) && is_choice(node)).collect();
-            return (!others.is_empty()).then(|| {
-                let (home, others) = (name_of(self.state, home), names(self.state, &others));
-                format!("service {name} uses {text} on node {home}, and not the other data with this name on {others}")
-            });
+        match self.only_home() {
+            Some((home, _)) => self.namesakes_sentence(source, home, holders),
+            None => self.choice_sentence(source, &holders),
         }
-        if holders.is_empty() || copies.len() == 1 {
+    }
+
+    /// Names the other nodes on which a single replica could use a volume with the name of its own.
+    fn namesakes_sentence(&self, source: &str, home: NodeId, holders: BTreeSet<NodeId>) -> Option<String> {
+        if is_path(source) || !holders.contains(&home) {
             return None;
         }
-        Some(if copies.is_empty() {
-            format!(
+        let others: BTreeSet<NodeId> = holders.into_iter().filter(|node| *node != home && self.allows(*node)).collect();
+        if others.is_empty() {
+            return None;
+        }
+        let (name, text) = (&self.spec.name, source_text(source));
+        let (home, others) = (name_of(self.state, home), names(self.state, &others));
+        Some(format!("service {name} uses {text} on node {home}, and not the other data with this name on {others}"))
+    }
+
+    /// Says that a single replica without a home can use none of the copies of a source, or several.
+    fn choice_sentence(&self, source: &str, holders: &BTreeSet<NodeId>) -> Option<String> {
+        if holders.is_empty() {
+            return None;
+        }
+        let (name, text) = (&self.spec.name, source_text(source));
+        let copies = self.copies(source);
+        match copies.len() {
+            0 => Some(format!(
                 "the constraints keep service {name} away from {text} on {}; it does not get this data",
-                names(self.state, &holders)
-            )
-        } else {
-            format!(
+                names(self.state, holders)
+            )),
+            1 => None,
+            _ => Some(format!(
                 "{} each have a copy of {text}, and service {name} stays with one of them; choose it with a constraint",
                 names(self.state, &copies)
-            )
-        })
+            )),
+        }
     }
 
     /// Says which copies of a source the replicas use.
@@ -156,47 +186,64 @@ impl<'a> DataView<'a> {
         if let Some(other) = partners.iter().find(|other| other.mode.is_single()) {
             return format!("all tasks of service {name} run beside {}, because they share {text}", other.name);
         }
-        let runs_only_on = |node: &NodeId| {
-            let mut placed = self.state.tasks_of(self.id).filter(|task| task.is_live() && task.holds_resources());
-            placed.all(|task| task.node == Some(*node))
-        };
-        let claimed = self.common_copy(mount, source).filter(|_| mount.is_written).map(|copy| copy.node);
-        let node = self.common_node(mount, source).or(claimed).filter(runs_only_on);
-        if node.is_some() || !self.nodes_for_one_copy(mount, source).is_empty() {
+        if self.runs_on_only_copy(mount, source) || !self.nodes_for_one_copy(mount, source).is_empty() {
             return format!("all replicas of service {name} share {text}, so they run on one node");
         }
-        let effect = match self.spec.routes.is_empty() {
-            true => format!(
+        let effect = if self.spec.routes.is_empty() {
+            format!(
                 "tasks of service {name} on different nodes do not see the same files, while tasks on one node write \
                  the same copy"
-            ),
-            false => format!("visitors of service {name} will see different files"),
+            )
+        } else {
+            format!("visitors of service {name} will see different files")
         };
         format!("each node has its own copy of {text}, so {effect}; use one replica, or shared storage")
     }
 
+    /// Returns whether the replicas write a source with one filled copy, and none of them is on another node.
+    fn runs_on_only_copy(&self, mount: &DataMount, source: &str) -> bool {
+        if !mount.is_written {
+            return false;
+        }
+        let claimed = || self.common_copy(mount, source).map(|copy| copy.node);
+        let Some(node) = self.common_node(mount, source).or_else(claimed) else { return false };
+        self.state.tasks_of(self.id).filter(|task| is_placed(task)).all(|task| task.node == Some(node))
+    }
+
     /// Returns why this service and another one cannot use the same copy of a source.
     fn separation(&self, other: &ServiceSpec, source: &str) -> Option<&'static str> {
-        let both = [self.spec, other];
+        if other.mode.is_global() {
+            return if is_path(source) { None } else { Some("one of them runs on every node") };
+        }
+        if !self.spec.mode.is_single() && !other.mode.is_single() {
+            return Some("both have several replicas");
+        }
         let other_id = self.state.service_by_name(other.name.as_str()).map_or(self.id, |service| service.id);
         let other_view = DataView::of_spec(self.state, other_id, other);
+        if !self.fits_on_one_node() || !other_view.fits_on_one_node() {
+            return Some("the replicas need several nodes");
+        }
+        if self.avoids(other) {
+            return Some("an anti-affinity forbids it");
+        }
         let own_home = self.only_home().map(|(node, _)| node);
-        let other_home = other_view.only_home().filter(|_| other_id != self.id).map(|(node, _)| node);
-        let suits_both = self.state.nodes().any(|node| {
-            own_home.or(other_home).is_none_or(|home| home == node.id)
-                && both.iter().all(|it| it.task.placement.allows(node))
-        });
-        let table = [
-            (other.mode.is_global(), (!is_path(source)).then_some("one of them runs on every node")),
-            (both.iter().all(|spec| !spec.mode.is_single()), Some("both have several replicas")),
-            (!self.fits_on_one_node() || !other_view.fits_on_one_node(), Some("the replicas need several nodes")),
-            (self.avoids(other), Some("an anti-affinity forbids it")),
-            (own_home.zip(other_home).is_some_and(|(a, b)| a != b), Some("their data is on different nodes")),
-            (
-                !suits_both && both.iter().any(|spec| spec.task.placement.is_constrained()),
-                Some("their constraints differ"),
-            ),
-        ];
-        table.into_iter().find(|(applies, _)| *applies)?.1
+        let other_exists = other_id != self.id;
+        let other_home = if other_exists { other_view.only_home().map(|(node, _)| node) } else { None };
+        if let (Some(own), Some(other)) = (own_home, other_home)
+            && own != other
+        {
+            return Some("their data is on different nodes");
+        }
+        let is_constrained = self.spec.task.placement.is_constrained() || other.task.placement.is_constrained();
+        if is_constrained && !self.has_node_for_both(other, own_home.or(other_home)) {
+            return Some("their constraints differ");
+        }
+        None
+    }
+
+    /// Returns whether the constraints of this service and another one allow a common node. It must be `home`, if set.
+    fn has_node_for_both(&self, other: &ServiceSpec, home: Option<NodeId>) -> bool {
+        let mut nodes = self.state.nodes().filter(|node| home.is_none_or(|home| home == node.id));
+        nodes.any(|node| self.spec.task.placement.allows(node) && other.task.placement.allows(node))
     }
 }

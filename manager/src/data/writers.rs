@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use skep_proto::model::data::is_temporary;
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{DataKind, Service, Slot, Task};
+use skep_proto::model::{DataKind, DataMount, Moment, Service, ServiceId, Slot, Task};
 
 use super::overlap::is_database;
 use super::tie::is_same_path;
@@ -25,6 +25,15 @@ pub(super) struct OtherWriter<'a> {
     pub(super) claim: DataClaim,
     /// The path of the mount in this service.
     pub(super) target: &'a str,
+}
+
+/// The order in which services have begun to write a source. The least one was first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum WriterRank {
+    /// The service has a claim or a task on the source.
+    Writing,
+    /// The service has only a spec with the source.
+    Declared { changed_at: Moment, id: ServiceId },
 }
 
 impl State {
@@ -47,20 +56,33 @@ impl State {
     /// a second server there.
     pub(crate) fn awaits_former_writer(&self, service: &Service) -> bool {
         let view = DataView::of(self, service, service.current());
-        let is_reachable = |task: &Task| task.node.and_then(|node| self.node(node)).is_some_and(|it| it.has_contact());
-        let has_task = |old: &DataClaim| {
-            let other = self.service_by_name(&old.service).filter(|it| it.id != service.id && !view.are_partners(it));
-            let mut tasks = other.into_iter().flat_map(|other| self.slot(other.id, old.slot));
-            tasks.any(|it| it.holds_resources() && is_reachable(it) && view.is_mounted_by(it, &old.source))
-        };
-        view.written_targets().any(|(mount, target)| {
-            let abandoned = self.claims().on_source(&view.source_in(&mount, FIRST)).filter(|it| it.is_abandoned());
-            abandoned.filter(|it| view.is_same_server(target, it) && self.claimant(it).is_none()).any(has_task)
-        })
+        for (mount, target) in view.written_targets() {
+            for old in self.claims().on_source(&view.source_in(&mount, FIRST)) {
+                let is_former_server =
+                    old.is_abandoned() && view.is_same_server(target, old) && self.claimant(old).is_none();
+                if is_former_server && view.has_foreign_task_on(old) {
+                    return true;
+                }
+            }
+        }
+        false
     }
 }
 
 impl<'a> DataView<'a> {
+    /// Returns whether the slot of a claim still has a task on its data, and its service is no partner of this one.
+    /// A task on a lost node does not count.
+    fn has_foreign_task_on(&self, claim: &DataClaim) -> bool {
+        let state = self.state;
+        let Some(other) = state.service_by_name(&claim.service) else { return false };
+        if other.id == self.id || self.are_partners(other) {
+            return false;
+        }
+        let is_reachable = |task: &Task| task.node.and_then(|node| state.node(node)).is_some_and(|it| it.has_contact());
+        let mut tasks = state.slot(other.id, claim.slot);
+        tasks.any(|task| task.holds_resources() && is_reachable(task) && self.is_mounted_by(task, &claim.source))
+    }
+
     /// Returns whether this service runs the same image at the same path as the writer of a claim.
     pub(super) fn is_twin(&self, target: &str, other: &DataClaim) -> bool {
         other.image == repository_of(self.spec) && is_same_path(&other.target, target)
@@ -89,92 +111,135 @@ impl<'a> DataView<'a> {
     }
 
     /// Returns the other services that write a copy of a source which this one may get.
-    pub(super) fn other_writers(&self, source: &str, target: &'a str, is_per_slot: bool) -> Vec<OtherWriter<'a>> {
+    pub(super) fn other_writers(&self, source: &str, target: &'a str, mount: &DataMount) -> Vec<OtherWriter<'a>> {
         let (state, name) = (self.state, self.spec.name.folded());
-        let claims = state.claims().on_source(source).filter(|claim| claim.service != name).cloned();
+        let stored = state.claims().on_source(source).filter(|claim| claim.service != name).cloned();
+        let mut writers = Vec::new();
         let mut seen = BTreeSet::new();
-        let writer = |claim: DataClaim| {
-            let service = state.claimant(&claim).filter(|it| state.may_write(it) && !self.avoids(&it.spec))?;
-            // Both services would wait for data that is missing, and start together when it returns.
-            let nodes = state.nodes_with_data(&claim);
-            let is_same_copy = nodes.is_empty() || nodes.into_iter().any(|node| self.allows(node));
-            (is_same_copy && !claim.is_hold() && seen.insert(service.id)).then_some(OtherWriter {
-                service,
-                claim,
-                target,
-            })
-        };
-        claims.chain(self.expected_claims(source, is_per_slot)).filter_map(writer).collect()
+        for claim in stored.chain(self.expected_claims(source, mount)) {
+            let Some(service) = state.claimant(&claim) else { continue };
+            let is_writer = state.may_write(service) && !claim.is_hold();
+            if !is_writer || self.avoids(&service.spec) {
+                continue;
+            }
+            if self.may_get_copy_of(&claim) && seen.insert(service.id) {
+                writers.push(OtherWriter { service, claim, target });
+            }
+        }
+        writers
+    }
+
+    /// Returns whether a task of this service may start on the data of a claim.
+    fn may_get_copy_of(&self, claim: &DataClaim) -> bool {
+        // Both services would wait for data that is missing, and start together when it returns.
+        let nodes = self.state.nodes_with_data(claim);
+        nodes.is_empty() || nodes.into_iter().any(|node| self.allows(node))
     }
 
     /// Returns a claim for each writer of a source that has none, because its node has not reported yet,
     /// or because the feature level has no claims.
-    fn expected_claims(&self, source: &str, is_per_slot: bool) -> Vec<DataClaim> {
+    fn expected_claims(&self, source: &str, mount: &DataMount) -> Vec<DataClaim> {
         let (state, name) = (self.state, self.spec.name.folded());
         let is_unmarked = |node| state.node(node).is_some_and(|node| mark_on(node, source).is_none());
         let is_socket = state.data_holders(source).any(|(node, kind)| kind == DataKind::Shared && is_unmarked(node));
         if is_socket || is_temporary(source.as_ref()) {
             return Vec::new();
         }
-        let users: Vec<&Service> = if is_per_slot {
+        let users: Vec<&Service> = if mount.is_per_slot {
             state.services().map(AsRef::as_ref).collect()
         } else {
             state.data_users(source).collect()
         };
-        let expected = |other: &Service| {
+        let mut claims = Vec::new();
+        for other in users {
+            if other.removing || other.spec.name.folded() == name {
+                continue;
+            }
             let view = DataView::of(state, other, other.current());
-            let (_, target) = view.written_targets().find(|(it, _)| view.source_in(it, FIRST) == source)?;
+            let Some(target) = view.target_of(source) else { continue };
             let claim = view.new_claim(source, target, FIRST, DataClaim::ANY_NODE);
-            let own = || state.claims().of_service(&claim.service);
-            let is_known = own().any(|it| (it.source == source && !it.is_hold()) || it.rival == name);
-            let can_meet =
-                state.nodes().any(|it| self.task.placement.allows(it) && other.spec.task.placement.allows(it));
-            (!is_known && can_meet).then_some(claim)
-        };
-        users
-            .into_iter()
-            .filter(|other| !other.removing && other.spec.name.folded() != name)
-            .filter_map(expected)
-            .collect()
+            let is_on_source = |it: &DataClaim| it.source == source && !it.is_hold();
+            let is_known = state.claims().of_service(&claim.service).any(|it| is_on_source(it) || it.rival == name);
+            if !is_known && self.can_meet(other) {
+                claims.push(claim);
+            }
+        }
+        claims
+    }
+
+    /// Returns the path at which the first replica writes a source.
+    pub(super) fn target_of(&self, source: &str) -> Option<&'a str> {
+        let (_, target) = self.written_targets().find(|(mount, _)| self.source_in(mount, FIRST) == source)?;
+        Some(target)
+    }
+
+    /// Returns whether the constraints of this service and another one allow a common node.
+    fn can_meet(&self, other: &Service) -> bool {
+        self.state.nodes().any(|node| self.task.placement.allows(node) && other.spec.task.placement.allows(node))
     }
 
     /// Returns the claim that keeps this service away from the data of another writer.
     pub(super) fn hold_for(&self, other: &OtherWriter<'_>) -> DataClaim {
         let old = &other.claim;
         let rival = old.service.clone();
-        match self.state.claims().get(&old.source, FIRST, &self.spec.name.folded()) {
-            Some(own) if !own.is_left() && own.place().is_some() => DataClaim { rival, ..own.clone() },
-            stored => {
-                // The wait replaces the claim that a removed service with this name has left on its files.
-                let data = stored.filter(|left| left.is_filled() && old.mark.id.is_none()).unwrap_or(old);
-                let own = self.new_claim(&old.source, other.target, FIRST, data.node);
-                let partners = stored.map(|it| it.partners.clone()).unwrap_or_default();
-                DataClaim { mark: data.mark, is_shared: data.is_shared, rival, partners, ..own }.with_history_of(data)
-            }
+        let stored = self.state.claims().get(&old.source, FIRST, &self.spec.name.folded());
+        if let Some(own) = stored
+            && !own.is_left()
+            && own.place().is_some()
+        {
+            return DataClaim { rival, ..own.clone() };
         }
+        // The wait replaces the claim that a removed service with this name has left on its files.
+        let data = match stored {
+            Some(left) if left.is_filled() && old.mark.id.is_none() => left,
+            _ => old,
+        };
+        let own = self.new_claim(&old.source, other.target, FIRST, data.node);
+        let partners = stored.map(|it| it.partners.clone()).unwrap_or_default();
+        DataClaim { mark: data.mark, is_shared: data.is_shared, rival, partners, ..own }.with_history_of(data)
     }
 
     /// Returns the holds that a service needs before one of its tasks is placed.
     pub(super) fn missing_holds(&self, service: &Service) -> Vec<DataClaim> {
         let (state, name) = (self.state, self.spec.name.folded());
         let mut holds = Vec::new();
-        for (mount, target) in self.written_targets().filter(|(mount, _)| self.hold(mount).is_none()) {
-            let source = self.source_in(&mount, FIRST);
-            if state.steady_writers(&source).any(|it| *it == name) {
+        for (mount, target) in self.written_targets() {
+            if self.hold(&mount).is_some() {
                 continue;
             }
-            let mut others = self.other_writers(&source, target, mount.is_per_slot);
-            let returns = service.history.restores.is_some()
-                && state.claims().on_source(&source).any(|it| it.service == name && it.is_abandoned());
-            others.retain(|it| self.is_same_server(target, &it.claim) || (returns && self.is_succeeded_by(it)));
-            others.retain(|it| !self.is_declared_beside(service, it.service));
+            let source = self.source_in(&mount, FIRST);
+            let is_steady_writer = state.steady_writers(&source).any(|it| *it == name);
+            if is_steady_writer {
+                continue;
+            }
+            let others = self.other_writers(&source, target, &mount);
+            let Some(rival) = self.first_rival(service, &source, others) else { continue };
             let stored = state.claims().get(&source, FIRST, &name);
-            let other = others.iter().find(|it| self.comes_after(service, it.service, &source));
-            holds.extend(
-                other.filter(|it| stored.is_none_or(|own| own.rival != it.claim.service)).map(|it| self.hold_for(it)),
-            );
+            let is_stored = stored.is_some_and(|own| own.rival == rival.claim.service);
+            if !is_stored {
+                holds.push(self.hold_for(&rival));
+            }
         }
         holds
+    }
+
+    /// Returns the first of the other writers of a source for which this service must wait.
+    fn first_rival(&self, service: &Service, source: &str, others: Vec<OtherWriter<'a>>) -> Option<OtherWriter<'a>> {
+        let name = self.spec.name.folded();
+        let is_rollback = service.history.restores.is_some();
+        let returns =
+            is_rollback && self.state.claims().on_source(source).any(|it| it.service == name && it.is_abandoned());
+        for other in others {
+            let is_conflict =
+                self.is_same_server(other.target, &other.claim) || (returns && self.is_succeeded_by(&other));
+            if !is_conflict || self.is_declared_beside(service, other.service) {
+                continue;
+            }
+            if self.comes_after(service, other.service, source) {
+                return Some(other);
+            }
+        }
+        None
     }
 
     /// Returns whether the user has declared both writers. Within a stack, and outside of stacks, the review
@@ -188,17 +253,23 @@ impl<'a> DataView<'a> {
 
     /// Returns whether another service has begun to write a source first. Without a claim, a task shows that.
     fn comes_after(&self, service: &Service, other: &Service, source: &str) -> bool {
-        let state = self.state;
-        let rank = |it: &Service| {
-            let name = it.spec.name.folded();
-            let is_unclaimed = state.claims().on_source(source).all(|claim| claim.service != name);
-            let has_begun = |task: &Task| {
-                (task.holds_resources() || (is_unclaimed && task.status.running_since.is_some()))
-                    && self.is_mounted_by(task, source)
-            };
-            let is_writer = state.steady_writers(source).any(|it| *it == name) || state.tasks_of(it.id).any(has_begun);
-            (!is_writer).then(|| (it.history.changed_at.unwrap_or(it.meta.created_at), it.id))
-        };
-        rank(other) < rank(service)
+        self.writer_rank(other, source) < self.writer_rank(service, source)
+    }
+
+    fn writer_rank(&self, service: &Service, source: &str) -> WriterRank {
+        let (state, name) = (self.state, service.spec.name.folded());
+        if state.steady_writers(source).any(|it| *it == name) {
+            return WriterRank::Writing;
+        }
+        let is_unclaimed = state.claims().on_source(source).all(|claim| claim.service != name);
+        for task in state.tasks_of(service.id) {
+            let has_run_unclaimed = is_unclaimed && task.status.running_since.is_some();
+            let has_begun = task.holds_resources() || has_run_unclaimed;
+            if has_begun && self.is_mounted_by(task, source) {
+                return WriterRank::Writing;
+            }
+        }
+        let changed_at = service.history.changed_at.unwrap_or(service.meta.created_at);
+        WriterRank::Declared { changed_at, id: service.id }
     }
 }
