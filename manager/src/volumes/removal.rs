@@ -64,8 +64,13 @@ impl VolumeChange {
     /// Returns whether the node must still report the end of a move. Until then, the managers would take
     /// its report of the change for an outdated one.
     pub(super) fn awaits_report(&self, state: &State, node: NodeId) -> bool {
-        let is_here = state.node(node).and_then(|node| node.status.moved_volumes.get(&self.request.volume));
-        is_here.is_some_and(|is_here| *is_here == (self.action == VolumeAction::Remove))
+        let Some(node) = state.node(node) else { return false };
+        let Some(&has_moved_here) = node.status.moved_volumes.get(&self.request.volume) else { return false };
+        match self.action {
+            // The target of a move must first report its new copy, and the source its old one.
+            VolumeAction::Remove => has_moved_here,
+            VolumeAction::Restore => !has_moved_here,
+        }
     }
 
     /// Returns the services that mount this copy, or are bound to it. Some may be in removal.
