@@ -51,15 +51,18 @@ pub(super) async fn create(
     mut request: pb::CreateServiceRequest,
 ) -> Result<pb::CreateServiceReply, ApiError> {
     let zeros = request.zeros();
-    let mut forgotten = request.spec.as_mut().map_or(Ok(Vec::new()), |spec| specs::complete(spec, None, zeros))?;
-    forgotten.extend(specs::confine(store, request.spec.as_deref_mut(), true)?);
+    let mut completion_warnings = match &mut request.spec {
+        Some(spec) => specs::complete(spec, None, zeros)?,
+        None => Vec::new(),
+    };
+    completion_warnings.extend(specs::confine(store, request.spec.as_deref_mut(), true)?);
     let spec = Box::new(check_spec(store, request.spec.map(|spec| *spec), "create service request")?);
     let needs_state = can_have_warnings(&spec);
     if needs_state {
         check_external_volumes(&store.read(), &spec)?;
     }
-    let mut idle = spec.ineffective_warnings();
-    idle.extend(forgotten);
+    let mut request_warnings = spec.ineffective_warnings();
+    request_warnings.extend(completion_warnings);
     let service = ServiceId::new(sys::random_id());
     let at = sys::now();
     let login = login_change(service, &spec, request.registry_login)?;
@@ -68,14 +71,14 @@ pub(super) async fn create(
     let admitted = (needs_state || deployed.is_some())
         .then(|| data::admit_service(&store.read(), (service, &spec), deployed, None));
     let (claims, conflicts) = admitted.transpose()?.unwrap_or_default();
-    idle.extend(conflicts);
+    request_warnings.extend(conflicts);
     let changes = [Change::CreateService { service, spec }].into_iter().chain(login).chain(claims).collect();
     let version = store.propose(Transaction { changes, at }).await?;
     let meta = pb::Meta { id: service.to_bytes(), version, created_at: at.0, updated_at: at.0 };
     // Most services have no warnings, so avoid the lock for them.
     let state = needs_state.then(|| store.read());
     let warnings = state.and_then(|state| Some(warnings(&state, state.service(service)?))).unwrap_or_default();
-    Ok(pb::CreateServiceReply { meta: Some(meta), warnings: [idle, warnings].concat() })
+    Ok(pb::CreateServiceReply { meta: Some(meta), warnings: [request_warnings, warnings].concat() })
 }
 
 pub(super) async fn update(
@@ -85,13 +88,16 @@ pub(super) async fn update(
 ) -> Result<pb::ServiceReply, ApiError> {
     let zeros = request.zeros();
     let kept = request.spec.as_mut().and_then(|spec| routes::keep_omitted(&store.read(), spec, zeros));
-    let mut forgotten =
-        request.spec.as_mut().map_or(Ok(Vec::new()), |spec| specs::complete_update(store, spec, zeros))?;
-    forgotten.extend(specs::confine(store, request.spec.as_mut(), false)?);
+    let mut request_warnings = match &mut request.spec {
+        Some(spec) => specs::complete_update(store, spec, zeros)?,
+        None => Vec::new(),
+    };
+    request_warnings.extend(specs::confine(store, request.spec.as_mut(), false)?);
     let mut spec = check_spec(store, request.spec, "update service request")?;
     network::renew_tasks_for_routes(&store.read(), &mut spec);
     if request.deployed_with.is_some() {
-        forgotten.extend(crate::stack::database_image::keep(&store.read(), &mut spec).map(|image| image.newer()));
+        let kept_image = crate::stack::database_image::keep(&store.read(), &mut spec);
+        request_warnings.extend(kept_image.map(|image| image.newer()));
     }
     let (service, name, scale) = {
         let state = store.read();
@@ -114,7 +120,9 @@ pub(super) async fn update(
         request.volume_paths.as_ref(),
     )?;
     let unjudged = routes::unjudged_update(&store.read(), &spec);
-    let idle = [forgotten, Vec::from_iter(kept.into_iter().chain(unjudged)), conflicts].concat();
+    request_warnings.extend(kept);
+    request_warnings.extend(unjudged);
+    request_warnings.extend(conflicts);
     let known = lasting_warnings(&store.read(), service);
     let update = || Change::UpdateService { service, if_version: request.version, spec: Box::new(spec) };
     let change = scale.unwrap_or_else(update);
@@ -125,7 +133,7 @@ pub(super) async fn update(
     let mut warnings = lasting_warnings(&state, service);
     warnings.retain(|warning| !known.contains(warning));
     Ok(pb::ServiceReply {
-        warnings: [idle, warnings, routes::just_lost_rules(&state, name.as_str())].concat(),
+        warnings: [request_warnings, warnings, routes::just_lost_rules(&state, name.as_str())].concat(),
         ..reply
     })
 }
