@@ -60,7 +60,7 @@ pub(crate) struct ApiUser {
 }
 
 /// The stacks to which the guard limits a call. Empty: the caller has all stacks.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct CallerStacks(pub(crate) Vec<String>);
 
 impl CallerStacks {
@@ -84,6 +84,9 @@ pub enum CallerError {
     /// The call came over the local socket, but only nodes may make this call.
     #[error("accept the call: only nodes may make it, over TCP and with their certificate")]
     NotANode,
+    /// The call needs the rights of its user, but the guard has not seen it.
+    #[error("accept the call: this manager has no rule for its rights; please report this as a bug")]
+    Unreviewed,
     /// The node's certificate has expired.
     #[error("accept node {node}: its certificate has expired; it can only be used to renew the certificate")]
     Expired {

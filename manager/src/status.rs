@@ -41,6 +41,7 @@ impl From<CallerError> for Status {
             CallerError::Anonymous => Code::Unauthenticated,
             CallerError::NoState => Code::Unavailable,
             CallerError::NotANode
+            | CallerError::Unreviewed
             | CallerError::OtherCluster { .. }
             | CallerError::Removed { .. }
             | CallerError::Expired { .. }

@@ -35,3 +35,4 @@ pub mod service;
 
 pub use error::AccessError;
 pub use service::AccessService;
+pub(crate) use service::TaskAccessService;

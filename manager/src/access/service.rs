@@ -27,31 +27,44 @@ use crate::caller::{ApiUser, Caller, ForwardedBy};
 use crate::limits::{ATTACHMENT_PRICE, NETWORK_REPORT_TIME_MAX, TUNNEL_ACCEPT_TIME_MAX, TUNNELS_MAX};
 use crate::net::{NodeFailure, NodeLinks};
 use crate::rate_limit::RateLimit;
-use crate::store::{Change, Store, Topics, Transaction};
+use crate::store::{Change, Store, StoreView, Topics, Transaction};
 use crate::sys;
 
 type Replies<T> = BoxStream<'static, Result<T, Status>>;
 type Parts = Streaming<pb::TunnelPart>;
 
-/// The gRPC services `TaskAccess`, `SecretImport` and `Tunnels`.
+/// The gRPC services `SecretImport` and `Tunnels`.
 #[derive(Clone, Debug)]
 pub struct AccessService {
-    store: Store,
+    store: StoreView,
     links: NodeLinks,
     /// The node id of this manager.
     own: NodeId,
     stop: CancellationToken,
     permits: Arc<Semaphore>,
-    attachments: Arc<Mutex<RateLimit<NodeId>>>,
     copies: Arc<Mutex<CopyLimits>>,
+}
+
+/// The gRPC service `TaskAccess`, which answers nodes.
+#[derive(Debug)]
+pub(crate) struct TaskAccessService {
+    store: Store,
+    access: AccessService,
+    attachments: Mutex<RateLimit<NodeId>>,
+}
+
+impl TaskAccessService {
+    pub(crate) fn new(store: Store, access: AccessService) -> Self {
+        Self { store, access, attachments: Mutex::default() }
+    }
 }
 
 impl AccessService {
     /// Creates the services. Their streams end when `stop` is cancelled.
     #[must_use]
-    pub fn new(store: Store, links: NodeLinks, own: NodeId, stop: CancellationToken) -> Self {
+    pub fn new(store: StoreView, links: NodeLinks, own: NodeId, stop: CancellationToken) -> Self {
         let permits = Arc::new(Semaphore::new(TUNNELS_MAX));
-        Self { store, links, own, stop, permits, attachments: Arc::default(), copies: Arc::default() }
+        Self { store, links, own, stop, permits, copies: Arc::default() }
     }
 
     fn take_permit(&self) -> Result<OwnedSemaphorePermit, AccessError> {
@@ -139,7 +152,7 @@ where
 }
 
 #[tonic::async_trait]
-impl TaskAccess for AccessService {
+impl TaskAccess for TaskAccessService {
     type GetTaskFilesStream = Replies<pb::TaskFile>;
     type CopyImageStream = Replies<pb::TunnelPart>;
 
@@ -149,7 +162,7 @@ impl TaskAccess for AccessService {
     ) -> Result<Response<Self::GetTaskFilesStream>, Status> {
         let (node, request) = (self.store.calling_node(&request)?, request.into_inner());
         let task = TaskId::from_bytes(&request.task).map_err(AccessError::Id)?;
-        let files = self.own_task(node, task)?.files(&self.store.read(), request.only_followed)?;
+        let files = self.access.own_task(node, task)?.files(&self.store.read(), request.only_followed)?;
         Ok(Response::new(stream::iter(files).map(|file| file.map_err(Status::from)).boxed()))
     }
 
@@ -159,17 +172,17 @@ impl TaskAccess for AccessService {
     ) -> Result<Response<pb::TaskLoginReply>, Status> {
         let (node, request) = (self.store.calling_node(&request)?, request.into_inner());
         let task = TaskId::from_bytes(&request.task).map_err(AccessError::Id)?;
-        let login = self.own_task(node, task)?.login(&request.registry);
+        let login = self.access.own_task(node, task)?.login(&request.registry);
         Ok(Response::new(pb::TaskLoginReply { login }))
     }
 
     async fn list_image_sources(&self, request: Request<pb::TaskImage>) -> Result<Response<pb::ImageSources>, Status> {
-        Ok(Response::new(self.image_sources(self.store.calling_node(&request)?, request.get_ref())?))
+        Ok(Response::new(self.access.image_sources(self.store.calling_node(&request)?, request.get_ref())?))
     }
 
     async fn copy_image(&self, request: Request<Parts>) -> Result<Response<Self::CopyImageStream>, Status> {
         let node = self.store.calling_node(&request)?;
-        self.open_copy(node, request.into_inner()).await
+        self.access.open_copy(node, request.into_inner()).await
     }
 
     async fn set_attachment(
@@ -183,7 +196,7 @@ impl TaskAccess for AccessService {
             .then_some(())
             .ok_or(AccessError::TooFrequent)?;
         let wanted = super::attachment::attachment(&self.store.read(), request.into_inner())?;
-        self.admit_attachment(node, &wanted)?;
+        self.access.admit_attachment(node, &wanted)?;
         let changes = vec![Change::SetAttachment(node, Box::new(wanted.clone()))];
         self.store.propose(Transaction { changes, at: sys::now() }).await.map_err(AccessError::Write)?;
         let state = self.store.read();
@@ -216,11 +229,12 @@ impl SecretImport for AccessService {
         request: Request<pb::ImportSecretRequest>,
     ) -> Result<Response<pb::ImportSecretReply>, Status> {
         let (node, id) = (self.store.calling_node(&request)?, ObjectId::new(sys::random_id()));
+        let store = self.store.for_call(&request)?;
         let secret = shorten(&request.get_ref().name, NAME_BYTES_MAX).to_string();
         let changes = super::secret_import::changes(&self.store.read(), node, request.into_inner(), id)?;
         let is_created = !changes.is_empty();
         if is_created {
-            self.store.propose(Transaction { changes, at: sys::now() }).await.map_err(AccessError::Write)?;
+            store.propose(Transaction { changes, at: sys::now() }).await.map_err(AccessError::Write)?;
             tracing::info!(secret, node.id = %node, "a node has imported a secret");
         }
         Ok(Response::new(pb::ImportSecretReply { is_created }))

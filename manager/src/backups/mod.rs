@@ -70,7 +70,7 @@ pub(crate) use retention::{KeepPlan, shortening_notices};
 pub use run::check_period;
 pub(crate) use run::run;
 pub(crate) use safety::before_jobs_of;
-pub(crate) use service::{BackupService, HolderService, snapshot_before_removal};
+pub(crate) use service::{BackupAgentService, BackupService, HolderService, snapshot_before_removal};
 pub(crate) use unattended::{MANAGERS_MIN, recovery_outlook};
 
 use crate::store::ProposeError;

@@ -32,12 +32,12 @@ pub fn check_period() -> Duration {
 /// Runs the loop until this manager loses leadership or `stop` is cancelled.
 pub(crate) async fn run(store: Store, stop: CancellationToken) {
     // A recovery reads the targets, which must not delay the rounds.
-    let service = BackupService::new(store.clone(), stop.clone());
+    let service = BackupService::new(store.view(), stop.clone());
     tokio::select! {
         biased;
         () = stop.cancelled() => {}
         () = advance_backups(&store) => {}
-        () = service.watch_lost_nodes() => {}
+        () = service.watch_lost_nodes(&store) => {}
     }
 }
 

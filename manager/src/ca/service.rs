@@ -11,10 +11,11 @@ use skep_proto::pb;
 use skep_proto::pb::ca_server::Ca;
 use tonic::{Request, Response, Status};
 
+pub(crate) use self::rotation::AuthorityService;
 use super::certificate::{Root, Subject, sign_request};
 use super::error::CaError;
 use crate::caller::{Caller, PeerAddress};
-use crate::store::{Change, ProposeError, Refusal, Store, Transaction};
+use crate::store::{Change, ProposeError, Refusal, Store, StoreView, Transaction};
 use crate::sys;
 
 /// Maximum number of attempts to renew a certificate. An attempt fails only if it races with
@@ -25,7 +26,7 @@ const RENEW_TRIES: u32 = 4;
 /// The Ca service.
 #[derive(Clone, Debug)]
 pub struct CaService {
-    pub(super) store: Store,
+    store: Store,
 }
 
 impl CaService {
@@ -36,18 +37,14 @@ impl CaService {
         Self { store }
     }
 
-    pub(super) fn cluster(&self) -> Result<Arc<Cluster>, CaError> {
-        self.store.read().cluster().cloned().ok_or(CaError::NoCluster)
-    }
-
     async fn renew_certificate(&self, caller: Caller, csr: &str) -> Result<pb::JoinReply, CaError> {
         let mut tries = 0;
         loop {
             tries += 1;
             let node = self.renewed_node(caller, csr)?;
-            let cluster = self.cluster()?;
+            let cluster = current_cluster(&self.store)?;
             let reply = reply(&node, &cluster);
-            match self.write(vec![Change::PutNode(Box::new(node))]).await {
+            match write(&self.store, vec![Change::PutNode(Box::new(node))]).await {
                 Ok(()) => return Ok(reply),
                 Err(CaError::Write(ProposeError::Refused(Refusal::Stale { .. }))) if tries < RENEW_TRIES => {}
                 Err(error) => return Err(error),
@@ -58,7 +55,7 @@ impl CaService {
     /// Signs a new certificate for the caller, and returns the updated node object. The certificate
     /// gets the node's current role from the cluster state, not the role in the old certificate.
     fn renewed_node(&self, caller: Caller, csr: &str) -> Result<Node, CaError> {
-        let cluster = self.cluster()?;
+        let cluster = current_cluster(&self.store)?;
         let mut node = {
             let state = self.store.read();
             let identity = caller.require_known_key(&state)?;
@@ -69,17 +66,21 @@ impl CaService {
         node.certificate = sign_request(&Root::of(&cluster), csr, subject, sys::now())?;
         Ok(node)
     }
+}
 
-    pub(super) async fn write(&self, changes: Vec<Change>) -> Result<(), CaError> {
-        let written = self.store.propose(Transaction { changes, at: sys::now() }).await;
-        match written {
-            Ok(_) => Ok(()),
-            // Another machine has used up the token since `check_token` accepted it. Return the
-            // same error that `check_token` would return now.
-            Err(ProposeError::Refused(Refusal::Token(error))) => Err(error.into()),
-            Err(ProposeError::Refused(Refusal::NoToken)) => Err(CaError::WrongSecret),
-            Err(error) => Err(CaError::Write(error)),
-        }
+fn current_cluster(store: &StoreView) -> Result<Arc<Cluster>, CaError> {
+    store.read().cluster().cloned().ok_or(CaError::NoCluster)
+}
+
+async fn write(store: &Store, changes: Vec<Change>) -> Result<(), CaError> {
+    let written = store.propose(Transaction { changes, at: sys::now() }).await;
+    match written {
+        Ok(_) => Ok(()),
+        // Another machine has used up the token since `check_token` accepted it. Return the
+        // same error that `check_token` would return now.
+        Err(ProposeError::Refused(Refusal::Token(error))) => Err(error.into()),
+        Err(ProposeError::Refused(Refusal::NoToken)) => Err(CaError::WrongSecret),
+        Err(error) => Err(CaError::Write(error)),
     }
 }
 
@@ -98,13 +99,14 @@ fn reply(node: &Node, cluster: &Cluster) -> pb::JoinReply {
 #[tonic::async_trait]
 impl Ca for CaService {
     async fn get_root(&self, request: Request<pb::GetRootRequest>) -> Result<Response<pb::GetRootReply>, Status> {
-        let certificate = self.cluster()?.root_certificate.clone();
+        let certificate = current_cluster(&self.store)?.root_certificate.clone();
         let caller = PeerAddress::of(request.extensions()).map(|peer| peer.0.ip().to_canonical().to_string());
         Ok(Response::new(pb::GetRootReply { certificate, caller_address: caller.unwrap_or_default() }))
     }
 
     async fn join(&self, request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinReply>, Status> {
-        Ok(Response::new(self.join_node(request.into_inner()).await?))
+        let store = self.store.for_call(&request)?;
+        Ok(Response::new(self.join_node(&store, request.into_inner()).await?))
     }
 
     async fn withdraw(&self, request: Request<pb::WithdrawRequest>) -> Result<Response<pb::WithdrawReply>, Status> {

@@ -23,7 +23,7 @@ use super::records::RecordPlanner;
 use super::schedule::Errands;
 use super::settings::{self, AcmeChoice};
 use crate::store::certificates::{ACME_OFF, CertificateTable};
-use crate::store::{Change, ProposeError, Store, Topics, Transaction};
+use crate::store::{Change, ProposeError, Store, StoreView, Topics, Transaction};
 use crate::sys::PlanningClock;
 
 const TOPICS: Topics = Topics { services: true, cluster: true, objects: true, ..Topics::NONE };
@@ -111,7 +111,7 @@ async fn update_records(store: &Store, default_directory: &str, now: Moment) -> 
 }
 
 /// Waits until the edges serve what is stored for a host.
-pub(super) async fn wait_for_edges(store: &Store, host: &str) {
+pub(super) async fn wait_for_edges(store: &StoreView, host: &str) {
     let version = store.read().certificates.hosts.get(host).map_or(0, |record| record.version);
     let _ = tokio::time::timeout(EDGES_TIME_MAX, store.until_edges_have(version)).await;
 }

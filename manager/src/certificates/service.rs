@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 use super::run::{default_directory, wait_for_edges, write};
 use super::settings::AcmeChoice;
 use super::{CertificateCallError, attempts, schedule, settings};
-use crate::store::{Store, Topics};
+use crate::store::{StoreView, Topics};
 use crate::sys;
 
 /// After this time, a retry fails. The order goes on.
@@ -21,7 +21,7 @@ type RpcResult<T> = Result<Response<T>, Status>;
 
 /// Implements the gRPC service `Certificates`.
 #[derive(Clone, Debug)]
-pub(crate) struct CertificateService(pub(crate) Store);
+pub(crate) struct CertificateService(pub(crate) StoreView);
 
 impl CertificateService {
     fn on_manager<T>(&self, request: Request<T>) -> Result<T, Status> {
@@ -59,8 +59,9 @@ impl Certificates for CertificateService {
     }
 
     async fn update_acme(&self, request: Request<pb::UpdateAcmeRequest>) -> RpcResult<pb::CertificateSettings> {
+        let store = self.0.for_call(&request)?;
         let request = self.on_manager(request)?;
-        let writing = write::<CertificateCallError>(&self.0, |table| {
+        let writing = write::<CertificateCallError>(&store, |table| {
             let mut issuers = table.issuers.clone();
             settings::update(&mut issuers, &request)?;
             Ok(CertificateUpdate { issuers: Some(issuers), ..Default::default() })
@@ -73,9 +74,10 @@ impl Certificates for CertificateService {
         &self,
         request: Request<pb::RetryCertificateRequest>,
     ) -> RpcResult<pb::CertificateStatus> {
+        let store = self.0.for_call(&request)?;
         let host = plain_host(&self.on_manager(request)?.host);
         let mut subscription = self.0.subscribe_to(Topics { cluster: true, ..Topics::NONE });
-        let writing = write::<CertificateCallError>(&self.0, |table| {
+        let writing = write::<CertificateCallError>(&store, |table| {
             Ok(CertificateUpdate { hosts: vec![attempts::force(table, &host, sys::now())?], ..Default::default() })
         });
         writing.await?;

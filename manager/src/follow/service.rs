@@ -17,8 +17,7 @@ use super::logs::FollowerLogs;
 use super::{FollowError, login, news, pause, release, settings, steps, variables};
 use crate::caller::ForwardedBy;
 use crate::requests::confine::stack_mark;
-use crate::store::run::review::author;
-use crate::store::{Change, StackMasks, State, Store};
+use crate::store::{CallStore, Change, Exemption, StackMasks, State, Store, StoreView};
 use crate::sys;
 
 /// A look without news is stored after this time. Until then, only the leader knows of it.
@@ -33,7 +32,7 @@ type Planned<T> = Result<(Vec<Change>, T), FollowError>;
 /// Implements the gRPC service `Followers`.
 #[derive(Clone, Debug)]
 pub(crate) struct FollowService {
-    store: Store,
+    store: StoreView,
     own: NodeId,
     /// The time of the last look of each follower.
     looks: Arc<Mutex<BTreeMap<String, u64>>>,
@@ -41,7 +40,7 @@ pub(crate) struct FollowService {
 }
 
 impl FollowService {
-    pub(crate) fn new(store: Store, own: NodeId) -> Self {
+    pub(crate) fn new(store: StoreView, own: NodeId) -> Self {
         Self { store, own, looks: Arc::default(), logs: Arc::default() }
     }
 
@@ -52,54 +51,60 @@ impl FollowService {
         Ok((request.into_inner(), node))
     }
 
-    async fn write<T>(&self, plan: impl Fn(&State) -> Planned<T>) -> RpcResult<T> {
-        let mut has_changes = false;
-        let reply =
-            self.store.write(|state| plan(state).inspect(|(changes, _)| has_changes = !changes.is_empty())).await?;
-        if has_changes {
-            // The barrier tells the follower's manager about the commit. If it fails, the change is still made.
-            let _ = self.store.barrier().await;
-        }
-        Ok(Response::new(reply))
+    /// Like [`Self::on_manager`], for a user's change. Also returns the store of the call.
+    fn admit<T>(&self, request: Request<T>) -> Result<(CallStore, T, NodeId), Status> {
+        let store = self.store.for_call(&request)?;
+        let (request, node) = self.on_manager(request)?;
+        Ok((store, request, node))
     }
 }
 
-fn asked(state: &State, mut follower: pb::Follower) -> (Vec<Change>, pb::AskedLook) {
+async fn write<T>(store: &Store, plan: impl Fn(&State) -> Planned<T>) -> RpcResult<T> {
+    let mut has_changes = false;
+    let reply = store.write(|state| plan(state).inspect(|(changes, _)| has_changes = !changes.is_empty())).await?;
+    if has_changes {
+        // The barrier tells the follower's manager about the commit. If it fails, the change is still made.
+        let _ = store.barrier().await;
+    }
+    Ok(Response::new(reply))
+}
+
+fn asked(state: &State, author: &str, mut follower: pb::Follower) -> (Vec<Change>, pb::AskedLook) {
     let now = sys::now();
-    let variables = Some(variables::record(state, &mut follower, &author().unwrap_or_default(), now));
+    let variables = Some(variables::record(state, &mut follower, author, now));
     let look = pb::AskedLook { follower: follower.name.clone(), number: follower.asked, at: now.0, variables };
     (changes_for(state, follower), look)
 }
 
 /// Like [`asked`], for new settings.
-fn configured(state: &State, follower: pb::Follower) -> (Vec<Change>, pb::AskedLook) {
+fn configured(state: &State, author: &str, follower: pb::Follower) -> (Vec<Change>, pb::AskedLook) {
     let mut logins = login::for_running(state, &follower);
-    let (mut changes, look) = asked(state, follower);
+    let (mut changes, look) = asked(state, author, follower);
     changes.append(&mut logins);
     (changes, look)
 }
 
-fn plan_control(state: &State, request: &pb::ControlFollowerRequest) -> Planned<pb::AskedLook> {
+fn plan_control(state: &State, author: &str, request: &pb::ControlFollowerRequest) -> Planned<pb::AskedLook> {
     let (mut follower, mut of_stacks) = (settings::named(state, &request.name)?, Vec::new());
-    let (author, now) = (author().unwrap_or_default(), sys::now());
+    let now = sys::now();
     let name = if follower.name.eq_ignore_ascii_case(&request.name) { &follower.name } else { &request.name }.clone();
     match request.action() {
         FollowerAction::Unspecified => return Err(FollowError::Invalid("the request has no action".to_owned())),
         FollowerAction::Pause => {
             follower.pauses.entry(name.clone()).or_insert(pb::FollowerPause {
                 name,
-                author,
+                author: author.to_owned(),
                 at: now.0,
                 is_rollback: false,
             });
         }
         FollowerAction::Resume => pause::resume(state, &mut follower, &name, now)?,
         FollowerAction::Cancel => {
-            of_stacks = release::cancel(state, &mut follower, request, (&author, now), sys::seed())?
+            of_stacks = release::cancel(state, &mut follower, request, (author, now), sys::seed())?
         }
     }
     follower.asked += 1;
-    let (mut changes, look) = asked(state, follower);
+    let (mut changes, look) = asked(state, author, follower);
     changes.append(&mut of_stacks);
     Ok((changes, look))
 }
@@ -158,32 +163,37 @@ fn plan_report(state: &State, report: &pb::FollowerReport, node: NodeId) -> Plan
 #[tonic::async_trait]
 impl Followers for FollowService {
     async fn follow_stack(&self, request: Request<pb::FollowStackRequest>) -> RpcResult<pb::AskedLook> {
-        let (request, node) = self.on_manager(request)?;
-        self.write(|state| Ok(configured(state, settings::follow(state, &request, node, sys::now())?))).await
+        let (store, request, node) = self.admit(request)?;
+        write(&store, |state| {
+            Ok(configured(state, &store.author(), settings::follow(state, &request, node, sys::now())?))
+        })
+        .await
     }
 
     async fn update_follower(&self, request: Request<pb::UpdateFollowerRequest>) -> RpcResult<pb::AskedLook> {
-        let (update, node) = self.on_manager(request)?;
-        self.write(|state| {
-            let (changes, look) = configured(state, settings::update(state, &update, node, sys::now())?);
+        let (store, update, node) = self.admit(request)?;
+        write(&store, |state| {
+            let (changes, look) =
+                configured(state, &store.author(), settings::update(state, &update, node, sys::now())?);
             Ok((if update.dry_run { Vec::new() } else { changes }, look))
         })
         .await
     }
 
     async fn look_now(&self, request: Request<pb::FollowerRef>) -> RpcResult<pb::AskedLook> {
-        let wanted = self.on_manager(request)?.0;
-        self.write(|state| Ok(asked(state, settings::look_now(state, &wanted, sys::now())?))).await
+        let (store, wanted, _) = self.admit(request)?;
+        write(&store, |state| Ok(asked(state, &store.author(), settings::look_now(state, &wanted, sys::now())?))).await
     }
 
     async fn control_follower(&self, request: Request<pb::ControlFollowerRequest>) -> RpcResult<pb::AskedLook> {
-        let request = self.on_manager(request)?.0;
-        self.write(|state| plan_control(state, &request)).await
+        let (store, request, _) = self.admit(request)?;
+        write(&store, |state| plan_control(state, &store.author(), &request)).await
     }
 
     async fn update_variables(&self, request: Request<pb::UpdateVariablesRequest>) -> RpcResult<pb::AskedLook> {
-        let request = self.on_manager(request)?.0;
-        self.write(|state| Ok(asked(state, settings::set_variables(state, &request, sys::now())?))).await
+        let (store, request, _) = self.admit(request)?;
+        write(&store, |state| Ok(asked(state, &store.author(), settings::set_variables(state, &request, sys::now())?)))
+            .await
     }
 
     async fn get_follower_log(&self, request: Request<pb::FollowerLogRequest>) -> RpcResult<pb::FollowerLog> {
@@ -196,8 +206,8 @@ impl Followers for FollowService {
     }
 
     async fn unfollow_stack(&self, request: Request<pb::FollowerRef>) -> RpcResult<pb::Follower> {
-        let name = self.on_manager(request)?.0.name;
-        self.write(|state| {
+        let (store, pb::FollowerRef { name, .. }, _) = self.admit(request)?;
+        write(&store, |state| {
             let follower = state.follower(&name).ok_or_else(|| settings::missing(state, &name))?;
             let removed = pb::Follower { is_removed: true, ..pb::Follower::clone(follower) };
             Ok((changes_for(state, removed), shown(state, follower, sys::now())))
@@ -222,7 +232,8 @@ impl Followers for FollowService {
             self.logs.lock().add(part);
             return Ok(Response::new(pb::FollowerOrder::default()));
         }
-        let mut order = self.write(|state| plan_report(state, &report, node)).await?;
+        let store = self.store.unreviewed(Exemption::FollowerReport);
+        let mut order = write(&store, |state| plan_report(state, &report, node)).await?;
         if order.get_ref().task() == FollowerTask::Deploy {
             self.logs.lock().remove(&order.get_ref().stack);
         }

@@ -17,7 +17,7 @@ use crate::feature::{ManagerLevels, check_peer};
 use crate::group::Group;
 use crate::net::Dialer;
 use crate::proof::{Claim, proof};
-use crate::store::{Change, EpochClaim, State, Store};
+use crate::store::{CallStore, Change, EpochClaim, State, Store};
 use crate::sys::Consensus;
 
 /// Maximum time that a call waits for the membership loop to complete a change. This time is long
@@ -74,7 +74,7 @@ impl MembershipService {
         self.check_address(node, request.raft_id, &address).await?;
         let status = ManagerStatus { raft_id: request.raft_id, address: address.clone() };
         self.consensus.add_address(status.raft_id, &status.address);
-        self.write(|state| join_change(state, node, &status)).await?;
+        write(&self.store, |state| join_change(state, node, &status)).await?;
         self.wait_until(|group, _| group.member(request.raft_id).is_some()).await?;
         let managers = |state: &State| {
             let members = state.managers().filter_map(|node| node.manager.as_ref());
@@ -101,14 +101,14 @@ impl MembershipService {
         }
     }
 
-    async fn remove_manager(&self, node: NodeId, force: bool) -> Result<(), MembershipError> {
+    async fn remove_manager(&self, store: &CallStore, node: NodeId, force: bool) -> Result<(), MembershipError> {
         let raft_id = self.store.read().node(node).and_then(|node| node.manager.as_ref()).map(|m| m.raft_id);
         let Some(raft_id) = raft_id else { return Ok(()) };
         let can_go = self.consensus.group().borrow().can_lose(raft_id);
         if !force {
             can_go?;
         }
-        self.write(|state| Ok(demotion_change(state, node))).await?;
+        write(store, |state| Ok(demotion_change(state, node))).await?;
         // Even with `force`, return an error if the remaining managers have no quorum. The
         // membership loop cannot remove the voter without a quorum, so the wait below might never
         // end.
@@ -118,15 +118,6 @@ impl MembershipService {
             !stays && group.member(raft_id).is_none()
         })
         .await
-    }
-
-    /// Computes a change from the current state with the given callback, and writes it. Retries
-    /// after a write conflict.
-    async fn write(
-        &self,
-        change: impl Fn(&State) -> Result<Option<Change>, MembershipError>,
-    ) -> Result<(), MembershipError> {
-        self.store.write(|state| Ok((Vec::from_iter(change(state)?), ()))).await
     }
 
     /// Waits until `condition` returns true for the Raft group and the state. The membership loop makes
@@ -150,6 +141,15 @@ impl MembershipService {
         let slow = MembershipError::Timeout { seconds: DONE_TIME_MAX.as_secs() };
         tokio::time::timeout(DONE_TIME_MAX, waiting).await.unwrap_or(Err(slow))
     }
+}
+
+/// Computes a change from the current state with the given callback, and writes it. Retries
+/// after a write conflict.
+async fn write(
+    store: &Store,
+    change: impl Fn(&State) -> Result<Option<Change>, MembershipError>,
+) -> Result<(), MembershipError> {
+    store.write(|state| Ok((Vec::from_iter(change(state)?), ()))).await
 }
 
 /// Returns the address of a new manager. If `address` has no host, fills in the caller's IP
@@ -183,7 +183,8 @@ impl Membership for MembershipService {
 
     async fn leave(&self, request: Request<pb::RaftLeaveRequest>) -> Result<Response<pb::RaftDone>, Status> {
         let node = self.admit(Caller::of(request.extensions()))?.node;
-        self.remove_manager(node, request.into_inner().force).await?;
+        let store = self.store.for_call(&request)?;
+        self.remove_manager(&store, node, request.into_inner().force).await?;
         Ok(Response::new(pb::RaftDone {}))
     }
 

@@ -34,9 +34,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::services::{LocalApi, ServiceSet, Services};
-use crate::access::AccessService;
+use crate::access::{AccessService, TaskAccessService};
 use crate::api::{ControlService, PeerStatus};
-use crate::ca::{CaService, NodeIdentity};
+use crate::ca::{AuthorityService, CaService, NodeIdentity};
 use crate::dispatcher::Dispatcher;
 use crate::forward::{Forward, ForwardContext};
 use crate::group::{Leadership, Reachability};
@@ -49,6 +49,7 @@ use crate::net::{Dialer, Listener, NetError, NodeLinks, TlsSlot, client_config, 
 use crate::raft::RaftService;
 use crate::store::Store;
 use crate::sys::Consensus;
+use crate::volumes::{VolumeAgentService, VolumeService};
 
 /// The dependencies of a manager's gRPC services.
 #[derive(Debug)]
@@ -92,34 +93,34 @@ impl ManagerServer {
         let links = NodeLinks::new(store.clone());
         let dispatcher = Dispatcher::new(store.clone(), consensus.own_id(), leader.clone());
         let peer_status = PeerStatus { leader: leader.clone(), reachable: reachable.clone(), group: consensus.group() };
-        let images = crate::images::ImageService::new(store.clone(), links.clone(), stop.clone());
-        let history = HistoryService::new(store.clone(), links.clone(), stop.clone());
-        let guard = Guard::new(store.clone(), *node);
-        let routes = crate::routes::RouteService::new(store.clone());
-        let backups = crate::backups::BackupService::new(store.clone(), stop.clone()).with_links(links.clone());
-        let ca = CaService::new(store.clone());
-        let access = AccessService::new(store.clone(), links.clone(), *node, stop.clone());
-        let volumes = crate::volumes::VolumeService::new(store.clone(), links.clone());
+        let images = crate::images::ImageService::new(store.view(), links.clone(), stop.clone());
+        let history = HistoryService::new(store.view(), links.clone(), stop.clone());
+        let guard = Guard::new(store.view(), *node);
+        let routes = crate::routes::RouteService::new(store.view());
+        let backups = crate::backups::BackupService::new(store.view(), stop.clone()).with_links(links.clone());
+        let access = AccessService::new(store.view(), links.clone(), *node, stop.clone());
+        let task_access = TaskAccessService::new(store.clone(), access.clone());
         let membership = MembershipService::new(store.clone(), Arc::clone(&consensus), dialer.clone(), *node);
+        // A service that answers users gets `store.view()`, so it can propose only with a reviewer.
         let mut set = ServiceSet::new(guard.clone());
-        set.add(VolumesServer::new(volumes.clone()));
-        set.add(VolumeAgentServer::new(volumes));
-        set.add(TaskAccessServer::new(access.clone()).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX));
+        set.add(VolumesServer::new(VolumeService::new(store.view(), links.clone())));
+        set.add(VolumeAgentServer::new(VolumeAgentService::new(store.clone())));
+        set.add(TaskAccessServer::new(task_access).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX));
         set.add(SecretImportServer::new(access.clone()));
         set.add(TunnelsServer::new(access.clone()).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX));
-        set.add(AuthorityServer::new(ca.clone()));
-        set.add(BackupsServer::new(backups.clone()));
-        set.add(BackupHoldersServer::new(crate::backups::HolderService(backups.clone(), links.clone())));
-        set.add(BackupAgentServer::new(backups));
+        set.add(AuthorityServer::new(AuthorityService::new(store.view())));
+        set.add(BackupsServer::new(backups));
+        set.add(BackupHoldersServer::new(crate::backups::HolderService(store.clone(), links.clone())));
+        set.add(BackupAgentServer::new(crate::backups::BackupAgentService::new(store.clone())));
         set.add(RoutesServer::new(routes.clone()));
         set.add(EdgeAgentServer::new(routes));
         set.add(RightsServer::new(guard.clone()));
         set.add(AuditIntakeServer::new(guard.clone()));
-        set.add(CaServer::new(ca));
-        set.add(CertificatesServer::new(crate::certificates::CertificateService(store.clone())));
-        set.add(ControlServer::new(ControlService::new(store.clone(), history.clone(), *node, peer_status)));
+        set.add(CaServer::new(CaService::new(store.clone())));
+        set.add(CertificatesServer::new(crate::certificates::CertificateService(store.view())));
+        set.add(ControlServer::new(ControlService::new(store.view(), history.clone(), *node, peer_status)));
         set.add(DispatcherServer::new(dispatcher.clone()));
-        set.add(FollowersServer::new(crate::follow::FollowService::new(store.clone(), *node)));
+        set.add(FollowersServer::new(crate::follow::FollowService::new(store.view(), *node)));
         set.add(HistoryServer::new(history));
         set.add(ClusterImagesServer::new(images.clone()));
         set.add(ImageAgentServer::new(images.clone()));
@@ -131,16 +132,17 @@ impl ManagerServer {
         let own_id = consensus.own_id();
         let context = ForwardContext { store: store.clone(), own: own_id, leader, reachable, dialer: dialer.clone() };
         let calls = Forward::new(Services(Arc::new(set)), context, tasks.clone(), stop.clone());
-        let leader_context = leader::LeaderContext { store, dispatcher, consensus, dialer: dialer.clone() };
+        let leader_context =
+            leader::LeaderContext { store: store.clone(), dispatcher, consensus, dialer: dialer.clone() };
         let tls = TlsSlot::new(server_config(certificate, key, root)?);
         let listener = Listener::bind(listen, tls.clone(), calls.clone()).await?;
         let address = listener.address();
         tasks.spawn(essential("the links of the nodes", links.run(stop.clone())));
         tasks.spawn(essential("the notices of new secrets", access.announce_files()));
-        tasks.spawn(essential("the repair of images", images.run(leadership.clone())));
+        tasks.spawn(essential("the repair of images", images.run(store.clone(), leadership.clone())));
         tasks.spawn(essential("the listener of the manager's port", listener.run(stop.clone())));
         tasks.spawn(essential("the supervisor of the leader's loops", lead(leader_context, leadership, stop.clone())));
-        tasks.spawn(essential("the writer of the audit log", guard.run(stop.clone())));
+        tasks.spawn(essential("the writer of the audit log", guard.run(store, stop.clone())));
         Ok(Self { calls, address, tls, dialer, stop, tasks })
     }
 

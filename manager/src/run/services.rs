@@ -32,7 +32,7 @@ impl LocalApi {
     /// Returns the API tokens that this manager knows.
     #[must_use]
     pub fn tokens(&self) -> ApiTokens {
-        ApiTokens(self.store().clone())
+        ApiTokens(self.store().view())
     }
 }
 

@@ -12,9 +12,14 @@
 //! The input is transactions of [`Change`]s. The result of each transaction is a Raft index or a
 //! [`Refusal`]. The index becomes the version of all objects that the transaction wrote.
 //!
-//! Readers get the state from [`Store::read`]. A [`Subscription`] tells a loop which objects
+//! Readers get the state from [`StoreView::read`]. A [`Subscription`] tells a loop which objects
 //! changed ([`ChangedObjects`]). Changes are merged while the loop is busy, so a slow loop needs no
 //! queue. A [`Watch`] reports changes of one service or one node.
+//!
+//! # Handles
+//! The loops and the services for nodes hold a [`Store`], which can propose. A service that answers
+//! users holds a [`StoreView`], which cannot. Its handlers get a `CallStore` from the request, and
+//! the guard then checks and records each of their transactions (`run/review.rs`).
 //!
 //! # Invariants
 //! - `apply` is deterministic: all managers get the same state from the same Raft log. A
@@ -132,9 +137,9 @@ pub(crate) use run::one_offs::OneOff;
 pub use run::stack_uses::StackUse;
 pub use run::testing;
 pub(crate) use run::turns::UpdateTurn;
-pub(crate) use run::update_pause;
+pub(crate) use run::{CallStore, Exemption, Reviewer, update_pause};
 pub use run::{
-    ChangedTasks, EpochClaim, OutdatedRoot, Proposal, SnapshotReader, SnapshotReplaced, Store, Subscription,
+    ChangedTasks, EpochClaim, OutdatedRoot, Proposal, SnapshotReader, SnapshotReplaced, Store, StoreView, Subscription,
     TransactionResult, Watch,
 };
 pub use stack_masks::StackMasks;

@@ -1,5 +1,5 @@
-//! Defines [`Store`]. All other components use it to read the state, propose changes and watch
-//! objects.
+//! Defines [`Store`], the handle that can propose changes. It contains a [`StoreView`] (`view.rs`),
+//! which reads the state and watches objects. `review.rs` has the handle of a user's call.
 
 mod backups;
 pub(super) mod edges;
@@ -9,17 +9,18 @@ pub(super) mod one_offs;
 mod publish;
 mod recent_changes;
 mod restarts;
-pub(crate) mod review;
+mod review;
 mod snapshot;
 pub(super) mod stack_uses;
 pub mod testing;
 mod trust_mismatch;
 pub(super) mod turns;
 mod usage;
+mod view;
 
 use super::Change;
-use crate::caller::{Caller, CallerError};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -32,21 +33,22 @@ use skep_proto::model::{ClusterEpoch, FeatureLevel, Moment, NodeId, ServiceId, T
 use super::apply::Effects;
 use super::change::Transaction;
 use super::change_log::ChangeLog;
-use super::changed_objects::{ChangedObjects, Topics};
+use super::changed_objects::ChangedObjects;
 use super::error::{ProposeError, Refusal};
 use super::leader_state::{LeaderState, NodeCredentials, RotationProgress, WaitingGroup};
-use super::read_guard::ReadGuard;
 use super::retired::RetiredReason;
 use super::state::State;
-use crate::feature::{self, ManagerLevels};
+use crate::feature;
 pub use backups::TargetAccess;
 pub use epochs::EpochClaim;
 pub(crate) use publish::update_pause;
 use publish::{Subscribers, WatchRegistry};
 pub use publish::{Subscription, Watch};
 pub use recent_changes::ChangedTasks;
+pub(crate) use review::{CallStore, Exemption, Reviewer};
 pub use snapshot::{SnapshotReader, SnapshotReplaced};
 pub use trust_mismatch::OutdatedRoot;
+pub use view::StoreView;
 
 /// A write fails after this many proposals that were computed from outdated objects.
 const TRIES_MAX: usize = 10;
@@ -79,12 +81,21 @@ pub struct Proposal {
     pub reply: oneshot::Sender<Result<Vec<TransactionResult>, ProposeError>>,
 }
 
-/// The handle through which all other components use the store. All clones refer to the same data,
-/// and a clone is cheap.
+/// A handle that can propose changes. The loops and the services for nodes hold one; a service that
+/// answers users holds only a [`StoreView`]. All clones refer to the same data, and a clone is cheap.
 #[derive(Clone, Debug)]
 pub struct Store {
-    inner: Arc<Inner>,
-    term: Option<u64>,
+    view: StoreView,
+    /// Checks and records each transaction, if this handle belongs to a call.
+    reviewer: Option<Arc<dyn Reviewer>>,
+}
+
+impl Deref for Store {
+    type Target = StoreView;
+
+    fn deref(&self) -> &StoreView {
+        &self.view
+    }
 }
 
 /// The data that all clones of a [`Store`] share. If both `state` and `leader_state` must be
@@ -157,7 +168,7 @@ impl Store {
             retired: watch::Sender::default(),
             web: watch::Sender::default(),
         };
-        (Self { inner: Arc::new(inner), term: None }, receiver)
+        (Self { view: StoreView { inner: Arc::new(inner), term: None }, reviewer: None }, receiver)
     }
 
     /// Returns a store handle whose proposals are valid only in the given Raft term. The leader's
@@ -165,7 +176,13 @@ impl Store {
     /// change anything, even if this manager is elected again.
     #[must_use]
     pub fn in_term(&self, term: u64) -> Self {
-        Self { inner: Arc::clone(&self.inner), term: Some(term) }
+        Self { view: StoreView { term: Some(term), ..self.view() }, reviewer: self.reviewer.clone() }
+    }
+
+    /// Returns a handle of the same store that cannot propose.
+    #[must_use]
+    pub fn view(&self) -> StoreView {
+        self.view.clone()
     }
 
     /// Returns whether two handles lead to the same state.
@@ -177,40 +194,6 @@ impl Store {
     /// Gives the components of this manager their way to other servers.
     pub fn set_web(&self, web: Arc<dyn WebClient>) {
         self.inner.web.send_replace(Some(web));
-    }
-
-    /// Waits until the daemon has called [`Store::set_web`], and returns that client.
-    pub async fn web(&self) -> Arc<dyn WebClient> {
-        let mut changes = self.inner.web.subscribe();
-        loop {
-            let web = changes.borrow_and_update().clone();
-            match web {
-                Some(web) => return web,
-                // The store holds the sender, so the wait cannot fail.
-                None => changes.changed().await.unwrap_or_default(),
-            }
-        }
-    }
-
-    /// Locks the state for reading. Hold the guard only for a short time, never across an await
-    /// (clippy checks this), and never twice in one thread.
-    #[track_caller]
-    pub fn read(&self) -> ReadGuard<'_, State> {
-        ReadGuard::new(&self.inner.state)
-    }
-
-    /// Returns the feature level in the state, and the newest one that this manager supports.
-    #[must_use]
-    pub fn levels(&self) -> ManagerLevels {
-        let current = self.read().cluster().map(|cluster| cluster.feature_level);
-        ManagerLevels { current, newest: self.inner.newest_level }
-    }
-
-    /// Locks the leader's in-memory state for reading. The rules for [`Store::read`] apply to this
-    /// guard too. If you need both locks, call [`Store::read`] first.
-    #[track_caller]
-    pub fn leader_state(&self) -> ReadGuard<'_, LeaderState> {
-        ReadGuard::new(&self.inner.leader_state)
     }
 
     /// Records whether this node's agent has a session with a leader that this manager does not hear.
@@ -234,20 +217,6 @@ impl Store {
     ) -> Result<Vec<TransactionResult>, ProposeError> {
         transactions.iter_mut().try_for_each(|transaction| self.review(transaction))?;
         self.submit(transactions, false).await
-    }
-
-    async fn submit(
-        &self,
-        transactions: Vec<Transaction>,
-        awaits_writes: bool,
-    ) -> Result<Vec<TransactionResult>, ProposeError> {
-        let (reply, answer) = oneshot::channel();
-        let proposal = Proposal { transactions, awaits_writes, term: self.term, reply };
-        self.inner.proposals.try_send(proposal).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => ProposeError::Busy,
-            mpsc::error::TrySendError::Closed(_) => ProposeError::NotLeader,
-        })?;
-        answer.await.unwrap_or(Err(ProposeError::NotLeader))
     }
 
     /// Proposes one transaction and waits until it is applied. Returns the new version of the
@@ -283,78 +252,12 @@ impl Store {
         }
     }
 
-    /// Returns the node that has made a call.
-    pub(crate) fn calling_node<T>(&self, request: &tonic::Request<T>) -> Result<NodeId, CallerError> {
-        Ok(Caller::of(request.extensions()).require_node(&self.read())?.node)
-    }
-
-    /// Checks that a manager has made a call, or a user of its socket.
-    pub(crate) fn require_manager<T>(&self, request: &tonic::Request<T>) -> Result<(), CallerError> {
-        Caller::of(request.extensions()).require_manager(&self.read())
-    }
-
-    /// Waits until the state contains everything that any manager acknowledged before the call.
-    /// Reads after that are linearizable. This needs one round trip to a majority of the managers.
-    /// Simultaneous callers share this round trip. If there is only one manager, no round trip is
-    /// needed.
-    ///
-    /// # Errors
-    /// If this manager is not the leader, or cannot confirm that it is.
-    pub async fn barrier(&self) -> Result<(), ProposeError> {
-        if self.term.is_none() && self.inner.is_sole.load(Ordering::Acquire) {
-            return Ok(());
-        }
-        self.propose_all(Vec::new()).await.map(drop)
-    }
-
-    /// Waits until every earlier transaction was applied or has definitely failed. Writes nothing
-    /// to the Raft log.
-    ///
-    /// # Errors
-    /// If this manager is not the leader, or cannot confirm that it is.
-    pub async fn wait_for_writes(&self) -> Result<(), ProposeError> {
-        self.submit(Vec::new(), true).await.map(drop)
-    }
-
-    /// Sets whether [`Store::barrier`] may skip its round trip to the other managers. Skipping is
+    /// Sets whether [`StoreView::barrier`] may skip its round trip to the other managers. Skipping is
     /// safe if this manager leads a single-manager cluster and has applied all earlier entries. The
     /// `raft` module must reset the flag before another manager can be elected. Otherwise a barrier
     /// could miss writes that the new leader has acknowledged.
     pub(crate) fn set_sole_manager(&self, is_sole: bool) {
         self.inner.is_sole.store(is_sole, Ordering::Release);
-    }
-
-    /// Subscribes to the changes of all stored objects. Changes to the in-memory [`LeaderState`]
-    /// are not reported, because there are thousands of them and no decision depends on them.
-    #[must_use]
-    pub fn subscribe(&self) -> Subscription {
-        self.subscribe_to(Topics::ALL)
-    }
-
-    /// Subscribes to the changes of the given topics. Long-running loops use this, so that
-    /// unrelated changes do not wake them.
-    #[must_use]
-    pub fn subscribe_to(&self, topics: Topics) -> Subscription {
-        Subscribers::subscribe(&self.inner.subscribers, topics)
-    }
-
-    /// Returns the recent changes that users can watch. If you also need the state, lock it first.
-    #[must_use]
-    pub(crate) fn change_log(&self) -> watch::Receiver<ChangeLog> {
-        self.inner.change_log.subscribe()
-    }
-
-    /// Watches one service and its tasks. Also reports task state changes that exist only in the
-    /// leader's memory.
-    #[must_use]
-    pub fn watch_service(&self, id: ServiceId) -> Watch {
-        WatchRegistry::watch(&self.inner.services, id)
-    }
-
-    /// Watches the assignments of one node.
-    #[must_use]
-    pub fn watch_node(&self, id: NodeId) -> Watch {
-        WatchRegistry::watch(&self.inner.nodes, id)
     }
 
     /// Stores observed task states in memory only, not in the Raft log. Ignores a state unless it
@@ -419,13 +322,6 @@ impl Store {
         });
     }
 
-    /// Returns a receiver for the progress of the root certificate rotation. The value is `None` if
-    /// no rotation is running, or if this manager is not the leader.
-    #[must_use]
-    pub(crate) fn watch_rotation_progress(&self) -> watch::Receiver<Option<RotationProgress>> {
-        self.inner.rotation.subscribe()
-    }
-
     /// Clears the leader state. Called when this manager is no longer the leader.
     pub fn clear_leader_state(&self) {
         let old = std::mem::take(&mut *self.inner.leader_state.write());
@@ -475,13 +371,6 @@ impl Store {
         self.inner.subscribers.publish(&ChangedObjects { all: true, ..ChangedObjects::default() });
         self.inner.services.wake_all();
         self.inner.nodes.wake_all();
-    }
-
-    /// Returns a reader of the current state, for a snapshot or a backup. The store can change
-    /// while the reader is in use.
-    #[must_use]
-    pub fn snapshot(&self) -> SnapshotReader {
-        SnapshotReader::new(self)
     }
 
     /// Wakes the subscribers and watchers of the changed objects. Called by `raft`.

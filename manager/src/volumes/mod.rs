@@ -36,6 +36,7 @@ pub use advance::{advance, after_report};
 pub use error::MoveError;
 pub(crate) use error::VolumeRequestError;
 pub use run::run;
+pub(crate) use service::VolumeAgentService;
 pub use service::VolumeService;
 pub use start::start;
 

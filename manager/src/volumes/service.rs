@@ -23,7 +23,7 @@ use crate::limits::VOLUME_REPORT_PRICE;
 use crate::net::NodeLinks;
 use crate::rate_limit::RateLimit;
 use crate::requests::FreeDisks;
-use crate::store::{Change, State, Store};
+use crate::store::{Change, State, Store, StoreView};
 use crate::sys;
 
 /// A listing shows no sizes for the nodes that have not answered after this time.
@@ -31,34 +31,46 @@ const USAGE_TIME_MAX: Duration = Duration::from_secs(10);
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
-/// The gRPC services `Volumes` and `VolumeAgent`.
+/// The gRPC service `Volumes`.
 #[derive(Clone, Debug)]
 pub struct VolumeService {
-    store: Store,
+    store: StoreView,
     links: NodeLinks,
     /// Held during a question, because it makes each node read all its directories.
     asking: Arc<tokio::sync::Mutex<()>>,
-    reports: Arc<Mutex<RateLimit<NodeId>>>,
+}
+
+/// The gRPC service `VolumeAgent`.
+#[derive(Debug)]
+pub(crate) struct VolumeAgentService {
+    store: Store,
+    reports: Mutex<RateLimit<NodeId>>,
+}
+
+impl VolumeAgentService {
+    pub(crate) fn new(store: Store) -> Self {
+        Self { store, reports: Mutex::default() }
+    }
+}
+
+/// Stores the moves that `plan` returns in one transaction. Plans again if one of them has changed
+/// meanwhile.
+async fn write(store: &Store, plan: impl Fn(&State) -> Vec<VolumeMove>) -> Result<Vec<VolumeMove>, MoveError> {
+    store
+        .write(|state| {
+            let moves = plan(state);
+            Ok((moves.iter().map(|it| Change::SetVolumeMove(Box::new(it.clone()))).collect(), moves))
+        })
+        .await
 }
 
 impl VolumeService {
-    pub(crate) fn new(store: Store, links: NodeLinks) -> Self {
-        Self { store, links, asking: Arc::default(), reports: Arc::default() }
+    pub(crate) fn new(store: StoreView, links: NodeLinks) -> Self {
+        Self { store, links, asking: Arc::default() }
     }
 
     fn able_nodes(&self) -> AbleNodes {
         self.links.linked().into_keys().collect()
-    }
-
-    /// Stores the moves that `plan` returns in one transaction. Plans again if one of them has changed
-    /// meanwhile.
-    async fn write(&self, plan: impl Fn(&State) -> Vec<VolumeMove>) -> Result<Vec<VolumeMove>, MoveError> {
-        self.store
-            .write(|state| {
-                let moves = plan(state);
-                Ok((moves.iter().map(|it| Change::SetVolumeMove(Box::new(it.clone()))).collect(), moves))
-            })
-            .await
     }
 
     fn reply(&self, moves: &[VolumeMove], staying: Vec<String>) -> Response<pb::VolumeMoves> {
@@ -103,6 +115,7 @@ impl Volumes for VolumeService {
 
     async fn move_volumes(&self, request: Request<pb::MoveVolumesRequest>) -> RpcResult<pb::VolumeMoves> {
         self.store.require_manager(&request)?;
+        let store = self.store.for_call(&request)?;
         let able = self.able_nodes();
         let (mut moves, mut staying) = start(&self.store.read(), request.get_ref(), &able, sys::seed())?;
         // The sizes matter only if the managers have a choice.
@@ -114,7 +127,7 @@ impl Volumes for VolumeService {
             let sizes = MoveSizes { volumes, free: FreeDisks::of(&state, &self.store.leader_state()) };
             (moves, staying) = start_with_sizes(&state, request.get_ref(), &able, sizes, sys::seed())?;
         }
-        let new = self.write(|_| moves.iter().filter(|it| it.version == 0).cloned().collect()).await?;
+        let new = write(&store, |_| moves.iter().filter(|it| it.version == 0).cloned().collect()).await?;
         new.iter().for_each(|it| tracing::info!(volumes = ?it.volumes, source = %it.source, target = %it.target, "a move of volumes begins"));
         Ok(self.reply(&moves, staying))
     }
@@ -127,12 +140,13 @@ impl Volumes for VolumeService {
 
     async fn cancel_volume_moves(&self, request: Request<pb::CancelVolumeMovesRequest>) -> RpcResult<pb::VolumeMoves> {
         self.store.require_manager(&request)?;
+        let store = self.store.for_call(&request)?;
         let volume = request.into_inner().volume;
         let cancel = |state: &State| {
             let open = state.volume_moves().filter(|it| !it.has_ended() && it.volumes.contains(&volume));
             open.map(|it| it.failed("a user has cancelled the move".to_owned())).collect()
         };
-        match self.write(cancel).await? {
+        match write(&store, cancel).await? {
             moves if moves.is_empty() => Err(MoveError::NotMoving { volume }.into()),
             moves => Ok(self.reply(&moves, Vec::new())),
         }
@@ -165,13 +179,13 @@ impl Volumes for VolumeService {
 }
 
 #[tonic::async_trait]
-impl VolumeAgent for VolumeService {
+impl VolumeAgent for VolumeAgentService {
     async fn report_volume_move(&self, request: Request<pb::VolumeMoveReport>) -> RpcResult<pb::VolumeReportReply> {
         let (node, report) = (self.store.calling_node(&request)?, request.into_inner());
         if !self.reports.lock().admit(node, sys::now(), VOLUME_REPORT_PRICE) {
             return Err(MoveError::TooFrequent.into());
         }
-        for it in self.write(|state| after_report(state, node, &report).into_iter().collect()).await? {
+        for it in write(&self.store, |state| after_report(state, node, &report).into_iter().collect()).await? {
             match it.phase {
                 _ if !report.error.is_empty() => {
                     tracing::warn!(volumes = ?it.volumes, error = ?it.error, "a move of volumes has an error")

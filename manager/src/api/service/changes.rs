@@ -6,7 +6,7 @@ use futures_util::{StreamExt, stream};
 use skep_proto::pb;
 
 use super::control::ReplyStream;
-use crate::store::Store;
+use crate::store::StoreView;
 use crate::sys;
 
 /// Time for which changes are collected into one batch. It limits the load from each watcher.
@@ -14,7 +14,7 @@ const BATCH_TIME: Duration = Duration::from_millis(20);
 
 /// Returns the batches of changes. A slow client fills no queue, because each batch is built when
 /// the client reads it.
-pub(super) fn watch(store: &Store, mut request: pb::WatchChangesRequest) -> ReplyStream<pb::ChangeBatch> {
+pub(super) fn watch(store: &StoreView, mut request: pb::WatchChangesRequest) -> ReplyStream<pb::ChangeBatch> {
     let (store, log) = (store.clone(), store.change_log());
     let wake_ups = stream::unfold(log.clone(), |mut log| async move {
         log.changed().await.ok()?;

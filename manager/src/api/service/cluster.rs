@@ -17,7 +17,7 @@ use crate::api::ApiError;
 use crate::api::service_progress::to_u32;
 use crate::api::tokens::{self, TokenOptions};
 use crate::limits::BACKUP_TIME_MAX;
-use crate::store::{Change, LeaderState, State, Store};
+use crate::store::{CallStore, Change, LeaderState, State, StoreView};
 use crate::sys;
 
 /// Maximum number of backup parts that are queued for the client. Each part has a few hundred
@@ -26,7 +26,7 @@ const BACKUP_PARTS_MAX: usize = 4;
 
 type BackupSender = mpsc::Sender<Result<pb::BackupPart, Status>>;
 
-pub(super) fn get(store: &Store) -> Result<pb::ClusterReply, ApiError> {
+pub(super) fn get(store: &StoreView) -> Result<pb::ClusterReply, ApiError> {
     let state = store.read();
     let cluster = state.cluster().ok_or(ApiError::NoCluster)?;
     let addresses = state.managers().filter_map(|node| node.manager.as_ref()).map(|manager| manager.address.clone());
@@ -48,7 +48,7 @@ pub(super) fn get(store: &Store) -> Result<pb::ClusterReply, ApiError> {
 }
 
 /// Changes the settings of the cluster.
-pub(super) async fn update(store: &Store, request: pb::UpdateClusterRequest) -> Result<pb::ClusterReply, ApiError> {
+pub(super) async fn update(store: &CallStore, request: pb::UpdateClusterRequest) -> Result<pb::ClusterReply, ApiError> {
     let mut spec = ClusterSpec::try_from(required(request.spec, "update cluster request", "spec")?)?;
     if request.version == 0 {
         return Err(ApiError::NoVersion { what: "the swarm".to_owned() });
@@ -71,17 +71,17 @@ pub(super) async fn update(store: &Store, request: pb::UpdateClusterRequest) -> 
 
 /// Replaces the join token of a role. Nodes can no longer join with the old token. Nodes that
 /// have already joined stay in the cluster.
-pub(super) async fn rotate_token(store: &Store, request: &pb::TokenRequest) -> Result<pb::TokenReply, ApiError> {
+pub(super) async fn rotate_token(store: &CallStore, request: &pb::TokenRequest) -> Result<pb::TokenReply, ApiError> {
     write_tokens(store, request, TokenOptions::rotate).await
 }
 
 /// Creates an additional join token with a time limit or a usage limit.
-pub(super) async fn create_token(store: &Store, request: &pb::TokenRequest) -> Result<pb::TokenReply, ApiError> {
+pub(super) async fn create_token(store: &CallStore, request: &pb::TokenRequest) -> Result<pb::TokenReply, ApiError> {
     write_tokens(store, request, TokenOptions::create).await
 }
 
 async fn write_tokens(
-    store: &Store,
+    store: &CallStore,
     request: &pb::TokenRequest,
     write: fn(TokenOptions, &mut Cluster, TokenSecret, Moment) -> Result<(), ApiError>,
 ) -> Result<pb::TokenReply, ApiError> {
@@ -101,7 +101,7 @@ async fn write_tokens(
 
 /// Returns the unlock key with the requested id, or the current key if the request contains no
 /// id.
-pub(super) fn unlock_key(store: &Store, request: &pb::UnlockKeyRequest) -> Result<pb::UnlockKeyReply, ApiError> {
+pub(super) fn unlock_key(store: &StoreView, request: &pb::UnlockKeyRequest) -> Result<pb::UnlockKeyReply, ApiError> {
     let state = store.read();
     let lock = &state.cluster().ok_or(ApiError::NoCluster)?.lock;
     if request.id.is_empty() {
@@ -112,7 +112,7 @@ pub(super) fn unlock_key(store: &Store, request: &pb::UnlockKeyRequest) -> Resul
 }
 
 /// Replaces the current unlock key.
-pub(super) async fn rotate_unlock_key(store: &Store) -> Result<pb::UnlockKeyReply, ApiError> {
+pub(super) async fn rotate_unlock_key(store: &CallStore) -> Result<pb::UnlockKeyReply, ApiError> {
     let new_key = new_unlock_key();
     let change = |state: &State| {
         let mut cluster = Cluster::clone(state.cluster().ok_or(ApiError::NoCluster)?);
@@ -126,7 +126,7 @@ pub(super) async fn rotate_unlock_key(store: &Store) -> Result<pb::UnlockKeyRepl
     Ok(unlock_key_reply(&new_key))
 }
 
-pub(super) fn back_up(store: &Store, backups: &Arc<Semaphore>) -> Result<ReplyStream<pb::BackupPart>, ApiError> {
+pub(super) fn back_up(store: &StoreView, backups: &Arc<Semaphore>) -> Result<ReplyStream<pb::BackupPart>, ApiError> {
     let place = Arc::clone(backups).try_acquire_owned().map_err(|_| ApiError::Backups)?;
     let (out, parts) = mpsc::channel(BACKUP_PARTS_MAX);
     let (store, deadline) = (store.clone(), Instant::now() + BACKUP_TIME_MAX);
@@ -163,7 +163,7 @@ fn unlock_key_reply(key: &UnlockKey) -> pb::UnlockKeyReply {
 
 /// Sends all parts of the backup. Returns `None` if a part could not be sent. The client then gets
 /// no end marker.
-fn write_backup(store: &Store, out: &BackupSender, deadline: Instant) -> Option<()> {
+fn write_backup(store: &StoreView, out: &BackupSender, deadline: Instant) -> Option<()> {
     let send = |part| {
         let sending = out.send(Ok(pb::BackupPart { part: Some(part) }));
         Handle::current().block_on(timeout_at(deadline, sending)).ok()?.ok()

@@ -17,7 +17,7 @@ use crate::api::{ApiError, defaults, lookup};
 use crate::caller::{Caller, ForwardedBy};
 use crate::group::{Group, Reachability};
 use crate::limits::BACKUPS_MAX;
-use crate::store::{Change, LeaderState, ProposeError, Refusal, StackUse, State, Store, Transaction};
+use crate::store::{CallStore, Change, LeaderState, ProposeError, Refusal, StackUse, State, StoreView, Transaction};
 use crate::sys;
 
 /// Maximum number of attempts to write a change. A write is retried only after a version conflict
@@ -32,7 +32,7 @@ pub(super) const PAGE_MAX: usize = 256;
 /// The Control service.
 #[derive(Clone, Debug)]
 pub struct ControlService {
-    store: Store,
+    store: StoreView,
     history: HistoryService,
     /// The node id of this manager.
     own: NodeId,
@@ -63,7 +63,7 @@ impl ControlService {
     /// Creates the service. The service relies on the listener to identify the caller of each
     /// request.
     #[must_use]
-    pub(crate) fn new(store: Store, history: HistoryService, own: NodeId, peers: PeerStatus) -> Self {
+    pub(crate) fn new(store: StoreView, history: HistoryService, own: NodeId, peers: PeerStatus) -> Self {
         Self {
             store,
             history,
@@ -86,6 +86,12 @@ impl ControlService {
         Ok(request.into_inner())
     }
 
+    /// Like [`Self::authorize`], for a call that needs the rights of its user. Also returns the store
+    /// of the call.
+    fn admit<T>(&self, request: Request<T>) -> Result<(CallStore, T), ApiError> {
+        Ok((self.store.for_call(&request)?, self.authorize(request)?))
+    }
+
     /// Wakes the stack of the service that a request names.
     async fn wake(&self, word: &str) -> Option<StackUse> {
         let service = lookup::service(&self.store.read(), word).ok().map(|service| service.id);
@@ -99,7 +105,7 @@ impl ControlService {
 }
 
 /// Proposes a transaction with one change. Returns the new version of the object.
-pub(super) async fn propose(store: &Store, change: Change) -> Result<u64, ApiError> {
+pub(super) async fn propose(store: &CallStore, change: Change) -> Result<u64, ApiError> {
     Ok(store.propose(Transaction { changes: vec![change], at: sys::now() }).await?)
 }
 
@@ -107,7 +113,7 @@ pub(super) async fn propose(store: &Store, change: Change) -> Result<u64, ApiErr
 /// client changed the object in the meantime. Use this function if the request does not contain
 /// the version of the object.
 pub(super) async fn propose_newest(
-    store: &Store,
+    store: &CallStore,
     mut change: impl FnMut(&State) -> Result<Change, ApiError>,
 ) -> Result<u64, ApiError> {
     propose_all_newest(store, move |state| Ok(vec![change(state)?])).await
@@ -115,7 +121,7 @@ pub(super) async fn propose_newest(
 
 /// Like [`propose_newest`], for the changes of one transaction.
 pub(super) async fn propose_all_newest(
-    store: &Store,
+    store: &CallStore,
     mut changes: impl FnMut(&State) -> Result<Vec<Change>, ApiError>,
 ) -> Result<u64, ApiError> {
     let mut tries = 0;
@@ -133,7 +139,7 @@ pub(super) async fn propose_all_newest(
 /// `page`, and locks the state once per batch. It skips objects that were removed since the call
 /// began.
 pub(super) fn stream_entries<I, T>(
-    store: Store,
+    store: StoreView,
     ids: &[I],
     page: usize,
     entry: impl Fn(&State, &LeaderState, I) -> Option<T> + Send + 'static,
@@ -166,28 +172,28 @@ impl Control for ControlService {
     type GetBackupStream = ReplyStream<pb::BackupPart>;
 
     async fn create_service(&self, request: Request<pb::CreateServiceRequest>) -> RpcResult<pb::CreateServiceReply> {
-        let request = self.authorize(request)?;
+        let (store, request) = self.admit(request)?;
         let deployed = request.deployed_with.as_ref().and(request.spec.as_deref());
         let _turn = service::turn_of_writer(&self.writers, deployed).await;
-        Ok(Response::new(service::create(&self.store, request).await?))
+        Ok(Response::new(service::create(&store, request).await?))
     }
 
     async fn update_service(&self, request: Request<pb::UpdateServiceRequest>) -> RpcResult<pb::ServiceReply> {
-        let request = self.authorize(request)?;
+        let (store, request) = self.admit(request)?;
         let _awake = self.wake(&request.r#ref).await;
-        Ok(Response::new(service::update(&self.store, &self.writers, request).await?))
+        Ok(Response::new(service::update(&store, &self.writers, request).await?))
     }
 
     async fn scale_service(&self, request: Request<pb::ScaleServiceRequest>) -> RpcResult<pb::ServiceReply> {
-        let request = self.authorize(request)?;
+        let (store, request) = self.admit(request)?;
         let _awake = self.wake(&request.r#ref).await;
-        Ok(Response::new(scale::scale(&self.store, &request).await?))
+        Ok(Response::new(scale::scale(&store, &request).await?))
     }
 
     async fn restart_service(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::ServiceReply> {
-        let request = self.authorize(request)?;
+        let (store, request) = self.admit(request)?;
         let _awake = self.wake(&request.r#ref).await;
-        Ok(Response::new(scale::restart(&self.store, &request.r#ref).await?))
+        Ok(Response::new(scale::restart(&store, &request.r#ref).await?))
     }
 
     async fn watch_changes(&self, request: Request<pb::WatchChangesRequest>) -> RpcResult<Self::WatchChangesStream> {
@@ -199,13 +205,14 @@ impl Control for ControlService {
     }
 
     async fn rollback_service(&self, request: Request<pb::RollbackServiceRequest>) -> RpcResult<pb::ServiceReply> {
-        let request = self.authorize(request)?;
+        let (store, request) = self.admit(request)?;
         let _awake = self.wake(&request.r#ref).await;
-        Ok(Response::new(service::rollback(&self.store, request).await?))
+        Ok(Response::new(service::rollback(&store, request).await?))
     }
 
     async fn control_update(&self, request: Request<pb::ControlUpdateRequest>) -> RpcResult<pb::ServiceReply> {
-        Ok(Response::new(service::steer_update(&self.store, self.authorize(request)?).await?))
+        let (store, request) = self.admit(request)?;
+        Ok(Response::new(service::steer_update(&store, request).await?))
     }
 
     async fn get_service_history(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::ServiceHistoryReply> {
@@ -217,7 +224,8 @@ impl Control for ControlService {
     }
 
     async fn remove_service(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::Empty> {
-        service::remove(&self.store, &self.authorize(request)?.r#ref).await?;
+        let (store, request) = self.admit(request)?;
+        service::remove(&store, &request.r#ref).await?;
         Ok(Response::new(pb::Empty {}))
     }
 
@@ -242,17 +250,19 @@ impl Control for ControlService {
     }
 
     async fn run_job(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::RunJobReply> {
-        let request = self.authorize(request)?;
+        let (store, request) = self.admit(request)?;
         let _awake = self.wake(&request.r#ref).await;
-        Ok(Response::new(service::begin_run(&self.store, &request.r#ref).await?))
+        Ok(Response::new(service::begin_run(&store, &request.r#ref).await?))
     }
 
     async fn rebalance_service(&self, request: Request<pb::RebalanceRequest>) -> RpcResult<pb::RebalanceReply> {
-        Ok(Response::new(service::rebalance(&self.store, &self.authorize(request)?).await?))
+        let (store, request) = self.admit(request)?;
+        Ok(Response::new(service::rebalance(&store, &request).await?))
     }
 
     async fn rebind_data(&self, request: Request<pb::RebindDataRequest>) -> RpcResult<pb::RebindDataReply> {
-        Ok(Response::new(service::rebind_data(&self.store, &self.authorize(request)?).await?))
+        let (store, request) = self.admit(request)?;
+        Ok(Response::new(service::rebind_data(&store, &request).await?))
     }
 
     async fn list_tasks(&self, request: Request<pb::ListTasksRequest>) -> RpcResult<Self::ListTasksStream> {
@@ -280,11 +290,13 @@ impl Control for ControlService {
 
     async fn update_node(&self, request: Request<pb::UpdateNodeRequest>) -> RpcResult<pb::NodeEntry> {
         let connected = self.connected_manager(&request);
-        Ok(Response::new(node::update(&self.store, &self.peers, self.authorize(request)?, connected).await?))
+        let (store, request) = self.admit(request)?;
+        Ok(Response::new(node::update(&store, &self.peers, request, connected).await?))
     }
 
     async fn remove_node(&self, request: Request<pb::RemoveNodeRequest>) -> RpcResult<pb::Empty> {
-        node::remove(&self.store, &self.peers, self.authorize(request)?).await?;
+        let (store, request) = self.admit(request)?;
+        node::remove(&store, &self.peers, request).await?;
         Ok(Response::new(pb::Empty {}))
     }
 
@@ -294,20 +306,24 @@ impl Control for ControlService {
     }
 
     async fn update_cluster(&self, request: Request<pb::UpdateClusterRequest>) -> RpcResult<pb::ClusterReply> {
-        Ok(Response::new(cluster::update(&self.store, self.authorize(request)?).await?))
+        let (store, request) = self.admit(request)?;
+        Ok(Response::new(cluster::update(&store, request).await?))
     }
 
     async fn set_notify_url(&self, request: Request<pb::SetNotifyUrlRequest>) -> RpcResult<pb::Empty> {
-        notify::set_url(&self.store, &self.authorize(request)?.url).await?;
+        let (store, request) = self.admit(request)?;
+        notify::set_url(&store, &request.url).await?;
         Ok(Response::new(pb::Empty {}))
     }
 
     async fn rotate_token(&self, request: Request<pb::TokenRequest>) -> RpcResult<pb::TokenReply> {
-        Ok(Response::new(cluster::rotate_token(&self.store, &self.authorize(request)?).await?))
+        let (store, request) = self.admit(request)?;
+        Ok(Response::new(cluster::rotate_token(&store, &request).await?))
     }
 
     async fn create_token(&self, request: Request<pb::TokenRequest>) -> RpcResult<pb::TokenReply> {
-        Ok(Response::new(cluster::create_token(&self.store, &self.authorize(request)?).await?))
+        let (store, request) = self.admit(request)?;
+        Ok(Response::new(cluster::create_token(&store, &request).await?))
     }
 
     async fn get_unlock_key(&self, request: Request<pb::UnlockKeyRequest>) -> RpcResult<pb::UnlockKeyReply> {
@@ -315,12 +331,13 @@ impl Control for ControlService {
     }
 
     async fn rotate_unlock_key(&self, request: Request<pb::Empty>) -> RpcResult<pb::UnlockKeyReply> {
-        self.authorize(request)?;
-        Ok(Response::new(cluster::rotate_unlock_key(&self.store).await?))
+        let (store, _) = self.admit(request)?;
+        Ok(Response::new(cluster::rotate_unlock_key(&store).await?))
     }
 
     async fn create_object(&self, request: Request<pb::CreateObjectRequest>) -> RpcResult<pb::ObjectReply> {
-        Ok(Response::new(object::create(&self.store, self.authorize(request)?).await?))
+        let (store, request) = self.admit(request)?;
+        Ok(Response::new(object::create(&store, request).await?))
     }
 
     async fn get_object(&self, request: Request<pb::ObjectRequest>) -> RpcResult<pb::ObjectReply> {
@@ -337,33 +354,36 @@ impl Control for ControlService {
     }
 
     async fn update_object(&self, request: Request<pb::UpdateObjectRequest>) -> RpcResult<pb::ObjectReply> {
-        Ok(Response::new(object::update(&self.store, self.authorize(request)?).await?))
+        let (store, request) = self.admit(request)?;
+        Ok(Response::new(object::update(&store, request).await?))
     }
 
     async fn add_object_version(
         &self,
         request: Request<pb::AddObjectVersionRequest>,
     ) -> RpcResult<pb::AddObjectVersionReply> {
-        Ok(Response::new(object::add_version(&self.store, self.authorize(request)?).await?))
+        let (store, request) = self.admit(request)?;
+        Ok(Response::new(object::add_version(&store, request).await?))
     }
 
     async fn remove_object(&self, request: Request<pb::ObjectRequest>) -> RpcResult<pb::Empty> {
-        object::remove(&self.store, &self.authorize(request)?).await?;
+        let (store, request) = self.admit(request)?;
+        object::remove(&store, &request).await?;
         Ok(Response::new(pb::Empty {}))
     }
 
     async fn get_stack_plan(&self, request: Request<pb::DeployStackRequest>) -> RpcResult<pb::StackPlan> {
-        let mut request = self.authorize(request)?;
-        let warnings = specs::complete_stack(&self.store, &mut request)?;
-        stack::await_copied_files(&self.store, &request).await;
-        Ok(Response::new(warnings.add_to(stack::plan(&self.store, &request)?)))
+        let (store, mut request) = self.admit(request)?;
+        let warnings = specs::complete_stack(&store, &mut request)?;
+        stack::await_copied_files(&store, &request).await;
+        Ok(Response::new(warnings.add_to(stack::plan(&store, &request)?)))
     }
 
     async fn deploy_stack(&self, request: Request<pb::DeployStackRequest>) -> RpcResult<pb::StackPlan> {
-        let mut request = self.authorize(request)?;
-        let warnings = specs::complete_stack(&self.store, &mut request)?;
-        stack::await_copied_files(&self.store, &request).await;
-        Ok(Response::new(warnings.add_to(stack::apply(&self.store, &request).await?)))
+        let (store, mut request) = self.admit(request)?;
+        let warnings = specs::complete_stack(&store, &mut request)?;
+        stack::await_copied_files(&store, &request).await;
+        Ok(Response::new(warnings.add_to(stack::apply(&store, &request).await?)))
     }
 
     async fn get_rollback_plan(&self, request: Request<pb::RollbackStackRequest>) -> RpcResult<pb::StackPlan> {
@@ -374,11 +394,13 @@ impl Control for ControlService {
     }
 
     async fn rollback_stack(&self, request: Request<pb::RollbackStackRequest>) -> RpcResult<pb::StackPlan> {
-        Ok(Response::new(stack::restore(&self.store, &self.authorize(request)?).await?))
+        let (store, request) = self.admit(request)?;
+        Ok(Response::new(stack::restore(&store, &request).await?))
     }
 
     async fn remove_stack(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::Empty> {
-        stack::remove(&self.store, &self.authorize(request)?.r#ref).await?;
+        let (store, request) = self.admit(request)?;
+        stack::remove(&store, &request.r#ref).await?;
         Ok(Response::new(pb::Empty {}))
     }
 

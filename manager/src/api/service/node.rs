@@ -14,14 +14,14 @@ use crate::api::node_progress::node_progress;
 use crate::api::{ApiError, lookup, validate};
 use crate::data::explain::bound_data;
 use crate::requests::node_removal::check_removal;
-use crate::store::{Change, LeaderState, State, Store};
+use crate::store::{CallStore, Change, LeaderState, State, StoreView};
 use crate::sys;
 
 /// Maximum interval between progress checks while a client watches a node.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn list(
-    store: &Store,
+    store: &StoreView,
     peers: &PeerStatus,
     words: &[String],
     connected: NodeId,
@@ -37,21 +37,26 @@ pub(super) fn list(
     }))
 }
 
-pub(super) fn get(store: &Store, peers: &PeerStatus, word: &str, connected: NodeId) -> Result<pb::NodeEntry, ApiError> {
+pub(super) fn get(
+    store: &StoreView,
+    peers: &PeerStatus,
+    word: &str,
+    connected: NodeId,
+) -> Result<pb::NodeEntry, ApiError> {
     let (state, leader_state) = (store.read(), store.leader_state());
     let node = lookup::node(&state, word)?;
     let bound_data = bound_data(state.claims_needed_on(node.id));
     Ok(pb::NodeEntry { bound_data, ..node_entry(peers, node, &state, &leader_state, connected) })
 }
 
-pub(super) fn watch(store: &Store, word: &str) -> Result<ReplyStream<pb::NodeProgress>, ApiError> {
+pub(super) fn watch(store: &StoreView, word: &str) -> Result<ReplyStream<pb::NodeProgress>, ApiError> {
     let id = lookup::node(&store.read(), word)?.id;
     let (sender, receiver) = mpsc::channel(PROGRESS_MAX);
     Ok(Box::pin(with_producer(receiver, send_progress(store.clone(), id, sender))))
 }
 
 pub(super) async fn update(
-    store: &Store,
+    store: &CallStore,
     peers: &PeerStatus,
     request: pb::UpdateNodeRequest,
     connected: NodeId,
@@ -75,14 +80,18 @@ pub(super) async fn update(
 
 /// Checks that the cluster keeps its quorum if this node is demoted. The node loses its Raft vote
 /// later, and the quorum is checked again then.
-fn check_demotion(store: &Store, peers: &PeerStatus, node: NodeId) -> Result<(), ApiError> {
+fn check_demotion(store: &StoreView, peers: &PeerStatus, node: NodeId) -> Result<(), ApiError> {
     let state = store.read();
     let Some(manager) = state.node(node).and_then(|node| node.manager.as_ref()) else { return Ok(()) };
     let can = peers.group.borrow().can_lose(manager.raft_id);
     can.map_err(|source| ApiError::Demote { node, source })
 }
 
-pub(super) async fn remove(store: &Store, peers: &PeerStatus, request: pb::RemoveNodeRequest) -> Result<(), ApiError> {
+pub(super) async fn remove(
+    store: &CallStore,
+    peers: &PeerStatus,
+    request: pb::RemoveNodeRequest,
+) -> Result<(), ApiError> {
     let change = |state: &State| {
         let node = lookup::node(state, &request.r#ref)?;
         check_removal(state, node, request.force)?;
@@ -141,7 +150,7 @@ fn node_entry(
 }
 
 /// Sends the progress of a node whenever the progress changes, until the node has converged.
-async fn send_progress(store: Store, id: NodeId, out: mpsc::Sender<Result<pb::NodeProgress, Status>>) {
+async fn send_progress(store: StoreView, id: NodeId, out: mpsc::Sender<Result<pb::NodeProgress, Status>>) {
     let mut subscription = store.subscribe();
     let began = sys::now();
     let mut sent = None;

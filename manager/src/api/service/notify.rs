@@ -13,7 +13,7 @@ use super::control::propose_newest;
 use crate::api::ApiError;
 use crate::api::service_progress::to_u32;
 use crate::api::webhook::Webhook;
-use crate::store::{Change, State, Store};
+use crate::store::{CallStore, Change, State, StoreView};
 
 /// A post fails after this time.
 const POST_TIME_MAX: Duration = Duration::from_secs(20);
@@ -21,7 +21,7 @@ const POST_TIME_MAX: Duration = Duration::from_secs(20);
 const GREETING: &str = "Skep will post the problems of a swarm here.";
 
 /// Stores a URL after its receiver has accepted a message.
-pub(super) async fn set_url(store: &Store, url: &str) -> Result<(), Status> {
+pub(super) async fn set_url(store: &CallStore, url: &str) -> Result<(), Status> {
     let refusal = |why: &str| format!("failed to set the URL for notifications: {why}");
     let webhook = Webhook::new(url);
     if !url.is_empty() {
@@ -64,7 +64,7 @@ pub(super) fn status(state: &State) -> Option<pb::NotifyStatus> {
 /// # Errors
 /// If the receiver does not accept it. The error omits the answer's body, which may repeat the URL.
 /// The kind `InvalidData` means that the receiver works, and has refused the request.
-pub async fn post_message(store: &Store, request: Result<Request<Bytes>, http::Error>) -> io::Result<()> {
+pub async fn post_message(store: &StoreView, request: Result<Request<Bytes>, http::Error>) -> io::Result<()> {
     let request = request.map_err(io::Error::other)?;
     let posting = async { store.web().await.send(request, &WebOptions::default()).await };
     let late = |_| io::Error::other(format!("the receiver did not answer within {POST_TIME_MAX:?}"));

@@ -15,7 +15,7 @@ use super::control::{ReplyStream, propose, propose_newest, stream_entries};
 use super::service::with_producer;
 use crate::api::changes::plan_version;
 use crate::api::{ApiError, lookup};
-use crate::store::{Change, State, Store, Topics};
+use crate::store::{CallStore, Change, State, StoreView, Topics};
 use crate::sys;
 
 /// Maximum number of objects that are converted under one read lock on the state. The limit is low
@@ -26,7 +26,7 @@ const PAGE_MAX: usize = 16;
 /// changes of the same object are merged into one.
 const CHANGES_MAX: usize = 16;
 
-pub(super) async fn create(store: &Store, request: pb::CreateObjectRequest) -> Result<pb::ObjectReply, ApiError> {
+pub(super) async fn create(store: &CallStore, request: pb::CreateObjectRequest) -> Result<pb::ObjectReply, ApiError> {
     let spec = ObjectSpec::try_from(required(request.spec, "create request", "spec")?)?;
     spec.check()?;
     let (id, kind) = (ObjectId::new(sys::random_id()), spec.content.kind());
@@ -34,13 +34,16 @@ pub(super) async fn create(store: &Store, request: pb::CreateObjectRequest) -> R
     object_reply(store, kind, id)
 }
 
-pub(super) fn get(store: &Store, request: &pb::ObjectRequest) -> Result<pb::ObjectReply, ApiError> {
+pub(super) fn get(store: &StoreView, request: &pb::ObjectRequest) -> Result<pb::ObjectReply, ApiError> {
     let state = store.read();
     let object = lookup::object(&state, object_kind(request.kind)?, &request.r#ref)?;
     Ok(reply(object, true))
 }
 
-pub(super) fn list(store: &Store, request: &pb::ListObjectsRequest) -> Result<ReplyStream<pb::ObjectReply>, ApiError> {
+pub(super) fn list(
+    store: &StoreView,
+    request: &pb::ListObjectsRequest,
+) -> Result<ReplyStream<pb::ObjectReply>, ApiError> {
     let (kind, with_data) = (object_kind(request.kind)?, request.with_data);
     let ids = selected(&store.read(), kind, &request.refs)?;
     let entry = move |state: &State, _: &_, id| state.object(kind, id).map(|object| reply(object, with_data));
@@ -48,7 +51,7 @@ pub(super) fn list(store: &Store, request: &pb::ListObjectsRequest) -> Result<Re
 }
 
 pub(super) fn watch(
-    store: &Store,
+    store: &StoreView,
     request: &pb::ListObjectsRequest,
 ) -> Result<ReplyStream<pb::ObjectChange>, ApiError> {
     let (kind, with_data) = (object_kind(request.kind)?, request.with_data);
@@ -56,7 +59,7 @@ pub(super) fn watch(
     Ok(Box::pin(with_producer(receiver, send_changes(store.clone(), (kind, with_data), sender))))
 }
 
-pub(super) async fn update(store: &Store, request: pb::UpdateObjectRequest) -> Result<pb::ObjectReply, ApiError> {
+pub(super) async fn update(store: &CallStore, request: pb::UpdateObjectRequest) -> Result<pb::ObjectReply, ApiError> {
     let pb::UpdateObjectRequest { kind, r#ref, version: if_version, labels, expected_data } = request;
     let kind = object_kind(kind)?;
     check_labels(kind, &labels)?;
@@ -74,14 +77,14 @@ pub(super) async fn update(store: &Store, request: pb::UpdateObjectRequest) -> R
 }
 
 pub(super) async fn add_version(
-    store: &Store,
+    store: &CallStore,
     request: pb::AddObjectVersionRequest,
 ) -> Result<pb::AddObjectVersionReply, ApiError> {
     let (kind, data) = (object_kind(request.kind)?, zeroize::Zeroizing::new(request.data));
     store.write(|state| plan_version(state, lookup::object(state, kind, &request.r#ref)?, &data)).await
 }
 
-pub(super) async fn remove(store: &Store, request: &pb::ObjectRequest) -> Result<(), ApiError> {
+pub(super) async fn remove(store: &CallStore, request: &pb::ObjectRequest) -> Result<(), ApiError> {
     let kind = object_kind(request.kind)?;
     let change = |state: &State| {
         let object = lookup::object(state, kind, &request.r#ref)?;
@@ -90,7 +93,7 @@ pub(super) async fn remove(store: &Store, request: &pb::ObjectRequest) -> Result
     propose_newest(store, change).await.map(drop)
 }
 
-fn object_reply(store: &Store, kind: ObjectKind, id: ObjectId) -> Result<pb::ObjectReply, ApiError> {
+fn object_reply(store: &StoreView, kind: ObjectKind, id: ObjectId) -> Result<pb::ObjectReply, ApiError> {
     let state = store.read();
     let object = state.object(kind, id).ok_or_else(|| lookup::not_found(kind.word(), &id))?;
     Ok(reply(object, false))
@@ -121,7 +124,7 @@ fn reply(object: &Object, with_data: bool) -> pb::ObjectReply {
 
 /// Sends all objects of a kind, and then each change, until the client disconnects.
 async fn send_changes(
-    store: Store,
+    store: StoreView,
     (kind, with_data): (ObjectKind, bool),
     out: mpsc::Sender<Result<pb::ObjectChange, Status>>,
 ) {

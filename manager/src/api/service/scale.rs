@@ -10,9 +10,9 @@ use super::service::{not_possible, reply};
 use crate::api::service_progress::warnings;
 use crate::api::{ApiError, data, lookup, rollout, validate};
 use crate::data::overlap::new_overlap;
-use crate::store::{Change, State, Store};
+use crate::store::{CallStore, Change, State};
 
-pub(super) async fn scale(store: &Store, request: &pb::ScaleServiceRequest) -> Result<pb::ServiceReply, ApiError> {
+pub(super) async fn scale(store: &CallStore, request: &pb::ScaleServiceRequest) -> Result<pb::ServiceReply, ApiError> {
     let replicas = required(request.replicas, "scale request", "replicas")?;
     let scaled = |service: &Service| {
         let mode = match service.spec.mode {
@@ -29,7 +29,7 @@ pub(super) async fn scale(store: &Store, request: &pb::ScaleServiceRequest) -> R
     edit(store, &request.r#ref, scaled).await
 }
 
-pub(super) async fn restart(store: &Store, word: &str) -> Result<pb::ServiceReply, ApiError> {
+pub(super) async fn restart(store: &CallStore, word: &str) -> Result<pb::ServiceReply, ApiError> {
     let forced = |service: &Service| {
         let mut spec = service.spec.clone();
         spec.task.force_update = spec.task.force_update.wrapping_add(1);
@@ -41,7 +41,7 @@ pub(super) async fn restart(store: &Store, word: &str) -> Result<pb::ServiceRepl
 /// Replaces the newest spec of a service. Does not write an equal spec, because that would start a
 /// job or a failed update again.
 async fn edit(
-    store: &Store,
+    store: &CallStore,
     word: &str,
     edited: impl Fn(&Service) -> Result<ServiceSpec, ApiError>,
 ) -> Result<pb::ServiceReply, ApiError> {

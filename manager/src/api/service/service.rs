@@ -19,7 +19,7 @@ use crate::api::rollout;
 use crate::api::service_progress::{JobCount, can_have_warnings, check_external_volumes, count_tasks, warnings};
 use crate::api::{ApiError, lookup, network, routes, validate};
 use crate::balance::{self, Move};
-use crate::store::{Change, LeaderState, Release, State, Store, Transaction};
+use crate::store::{CallStore, Change, LeaderState, Release, State, StoreView, Transaction};
 use crate::sys;
 
 /// Maximum number of services whose tasks are counted under one read lock on the state. The limit
@@ -47,7 +47,7 @@ pub(super) async fn turn_of_writer<'a>(
 }
 
 pub(super) async fn create(
-    store: &Store,
+    store: &CallStore,
     mut request: pb::CreateServiceRequest,
 ) -> Result<pb::CreateServiceReply, ApiError> {
     let zeros = request.zeros();
@@ -82,7 +82,7 @@ pub(super) async fn create(
 }
 
 pub(super) async fn update(
-    store: &Store,
+    store: &CallStore,
     writers: &Semaphore,
     mut request: pb::UpdateServiceRequest,
 ) -> Result<pb::ServiceReply, ApiError> {
@@ -143,17 +143,17 @@ fn lasting_warnings(state: &State, id: ServiceId) -> Vec<String> {
     state.service(id).map(|it| [it.spec.ineffective_warnings(), warnings(state, it)].concat()).unwrap_or_default()
 }
 
-pub(super) async fn remove(store: &Store, word: &str) -> Result<(), ApiError> {
+pub(super) async fn remove(store: &CallStore, word: &str) -> Result<(), ApiError> {
     propose_all_newest(store, |state| Ok(data::removal(state, lookup::service(state, word)?))).await.map(|_| ())
 }
 
-pub(super) fn get(store: &Store, word: &str) -> Result<pb::ServiceReply, ApiError> {
+pub(super) fn get(store: &StoreView, word: &str) -> Result<pb::ServiceReply, ApiError> {
     let id = lookup::service(&store.read(), word)?.id;
     reply(store, id)
 }
 
 pub(super) fn list(
-    store: &Store,
+    store: &StoreView,
     request: &pb::ListServicesRequest,
 ) -> Result<ReplyStream<pb::ServiceEntry>, ApiError> {
     let pb::ListServicesRequest { refs: words, id_prefixes, name_prefixes, stack } = request;
@@ -179,7 +179,7 @@ fn has_any_prefix(text: &str, prefixes: &[String]) -> bool {
 }
 
 pub(super) fn watch(
-    store: &Store,
+    store: &StoreView,
     request: &pb::WatchServiceRequest,
 ) -> Result<ReplyStream<pb::ServiceProgress>, ApiError> {
     let id = service_to_watch(store, &request.r#ref)?;
@@ -190,13 +190,17 @@ pub(super) fn watch(
 
 /// Returns the service that the client wants to watch. A service that is being removed can be
 /// found by its full id, so that a client can wait until the service is gone.
-fn service_to_watch(store: &Store, word: &str) -> Result<ServiceId, ApiError> {
+fn service_to_watch(store: &StoreView, word: &str) -> Result<ServiceId, ApiError> {
     let state = store.read();
     let removing = word.parse::<ServiceId>().ok().filter(|id| state.service(*id).is_some());
     Ok(removing.map_or_else(|| lookup::service(&state, word).map(|service| service.id), Ok)?)
 }
 
-fn check_spec(store: &Store, spec: Option<pb::ServiceSpec>, message: &'static str) -> Result<ServiceSpec, ApiError> {
+fn check_spec(
+    store: &StoreView,
+    spec: Option<pb::ServiceSpec>,
+    message: &'static str,
+) -> Result<ServiceSpec, ApiError> {
     let mut spec = ServiceSpec::try_from(required(spec, message, "spec")?)?;
     validate::service(&spec)?;
     // Most specs can be checked without the state. For such specs, avoid the state lock,
@@ -209,13 +213,16 @@ fn check_spec(store: &Store, spec: Option<pb::ServiceSpec>, message: &'static st
     Ok(spec)
 }
 
-pub(super) fn reply(store: &Store, id: ServiceId) -> Result<pb::ServiceReply, ApiError> {
+pub(super) fn reply(store: &StoreView, id: ServiceId) -> Result<pb::ServiceReply, ApiError> {
     let state = store.read();
     let service = state.service(id).ok_or_else(|| lookup::not_found("service", &id))?;
     Ok(pb::ServiceReply { service: Some(without_old_revisions(service)), warnings: Vec::new() })
 }
 
-pub(super) async fn rollback(store: &Store, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
+pub(super) async fn rollback(
+    store: &CallStore,
+    request: pb::RollbackServiceRequest,
+) -> Result<pb::ServiceReply, ApiError> {
     let has_target = request.to_spec_version != 0;
     let mut reply = restore_spec(store, request).await?;
     if let Some(spec) = reply.service.as_ref().and_then(|service| service.spec.as_ref()) {
@@ -227,7 +234,7 @@ pub(super) async fn rollback(store: &Store, request: pb::RollbackServiceRequest)
     Ok(reply)
 }
 
-async fn restore_spec(store: &Store, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
+async fn restore_spec(store: &CallStore, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
     let to = (request.to_spec_version != 0).then_some(request.to_spec_version);
     if request.version == 0 {
         return change_rollout(store, &request.r#ref, |state, service| rollout::checked_rollback(state, service, to))
@@ -244,7 +251,7 @@ async fn restore_spec(store: &Store, request: pb::RollbackServiceRequest) -> Res
 }
 
 pub(super) async fn steer_update(
-    store: &Store,
+    store: &CallStore,
     request: pb::ControlUpdateRequest,
 ) -> Result<pb::ServiceReply, ApiError> {
     let (word, now) = (&request.r#ref, sys::now());
@@ -258,7 +265,7 @@ pub(super) async fn steer_update(
     }
 }
 
-pub(super) fn history(store: &Store, word: &str) -> Result<pb::ServiceHistoryReply, ApiError> {
+pub(super) fn history(store: &StoreView, word: &str) -> Result<pb::ServiceHistoryReply, ApiError> {
     let state = store.read();
     let service = lookup::service(&state, word)?;
     let mut specs = rollout::history(service);
@@ -269,14 +276,14 @@ pub(super) fn history(store: &Store, word: &str) -> Result<pb::ServiceHistoryRep
     Ok(pb::ServiceHistoryReply { specs })
 }
 
-pub(super) fn usage(store: &Store, word: &str) -> Result<pb::ServiceUsageReply, ApiError> {
+pub(super) fn usage(store: &StoreView, word: &str) -> Result<pb::ServiceUsageReply, ApiError> {
     let id = lookup::service(&store.read(), word)?.id;
     Ok(store.leader_state().load.history(id))
 }
 
 /// Proposes a change that is computed from the newest version of a service.
 async fn change_rollout<E: Into<ApiError>>(
-    store: &Store,
+    store: &CallStore,
     word: &str,
     change: impl Fn(&State, &Service) -> Result<Change, E>,
 ) -> Result<pb::ServiceReply, ApiError> {
@@ -292,7 +299,7 @@ async fn change_rollout<E: Into<ApiError>>(
     Ok(pb::ServiceReply { warnings, ..reply(store, id)? })
 }
 
-pub(super) async fn begin_run(store: &Store, word: &str) -> Result<pb::RunJobReply, ApiError> {
+pub(super) async fn begin_run(store: &CallStore, word: &str) -> Result<pb::RunJobReply, ApiError> {
     let mut iteration = 0;
     let change = |state: &State| {
         let service = lookup::service(state, word)?;
@@ -312,7 +319,10 @@ pub(super) async fn begin_run(store: &Store, word: &str) -> Result<pb::RunJobRep
     Ok(pb::RunJobReply { iteration })
 }
 
-pub(super) async fn rebalance(store: &Store, request: &pb::RebalanceRequest) -> Result<pb::RebalanceReply, ApiError> {
+pub(super) async fn rebalance(
+    store: &CallStore,
+    request: &pb::RebalanceRequest,
+) -> Result<pb::RebalanceReply, ApiError> {
     let (reply, transaction) = plan_rebalance(&store.read(), request)?;
     if let Some(transaction) = transaction {
         store.propose(transaction).await?;
@@ -321,7 +331,7 @@ pub(super) async fn rebalance(store: &Store, request: &pb::RebalanceRequest) -> 
 }
 
 pub(super) async fn rebind_data(
-    store: &Store,
+    store: &CallStore,
     request: &pb::RebindDataRequest,
 ) -> Result<pb::RebindDataReply, ApiError> {
     let deadline = tokio::time::Instant::now() + REPORT_WAIT;
@@ -394,7 +404,7 @@ pub(super) fn with_producer<T: Send + 'static>(
 /// Sends the progress of a service whenever the progress changes, until the service has converged
 /// and its routes are judged, or it was removed.
 async fn send_progress(
-    store: Store,
+    store: StoreView,
     id: ServiceId,
     until_removed: bool,
     out: mpsc::Sender<Result<pb::ServiceProgress, Status>>,

@@ -6,8 +6,7 @@ use skep_proto::pb::{self, Zeros};
 use crate::api::{ApiError, defaults};
 use crate::follow::deploys;
 use crate::requests::confine;
-use crate::store::Store;
-use crate::store::run::review::{author, caller_rights};
+use crate::store::{CallStore, StoreView};
 
 /// The warnings about the services of a stack, each with the name of its service.
 pub(super) struct SpecWarnings(Vec<(String, String)>);
@@ -26,17 +25,20 @@ impl SpecWarnings {
 }
 
 /// Completes the specs of a deploy. A complete spec comes from a Compose file, whose zeros are meant.
-pub(super) fn complete_stack(store: &Store, request: &mut pb::DeployStackRequest) -> Result<SpecWarnings, ApiError> {
-    let author = author().unwrap_or_default();
+pub(super) fn complete_stack(
+    store: &CallStore,
+    request: &mut pb::DeployStackRequest,
+) -> Result<SpecWarnings, ApiError> {
+    let author = store.author();
     deploys::restrict(&store.read(), &author, request);
     let asked = request.zeros();
     let mut warnings = Vec::from_iter(deploys::warning(&store.read(), &author, request));
     let Some(stack) = &mut request.spec else { return Ok(SpecWarnings(warnings)) };
-    let rights = caller_rights();
+    let rights = store.caller_rights();
     for spec in stack.services.iter_mut().flat_map(|it| &mut it.spec) {
         let zeros = if asked == Zeros::Unspecified && spec.is_complete() { Zeros::Literal } else { asked };
         let mut texts = complete_update(store, spec, zeros)?;
-        texts.extend(confine::mark(&store.read(), &rights, Some(&stack.name), spec)?);
+        texts.extend(confine::mark(&store.read(), rights, Some(&stack.name), spec)?);
         warnings.extend(texts.into_iter().map(|text| (spec.name.clone(), text)));
     }
     deploys::add_login(&store.read(), &author, stack)?;
@@ -45,18 +47,18 @@ pub(super) fn complete_stack(store: &Store, request: &mut pb::DeployStackRequest
 
 /// Writes or removes the mark of a confined service, outside of a deploy. Returns a warning.
 pub(super) fn confine(
-    store: &Store,
+    store: &CallStore,
     spec: Option<&mut pb::ServiceSpec>,
     is_new: bool,
 ) -> Result<Option<String>, ApiError> {
-    let rights = caller_rights();
-    let Some(spec) = spec.filter(|spec| !is_new || confine::may_mark(&rights, spec)) else { return Ok(None) };
-    Ok(confine::mark(&store.read(), &rights, None, spec)?)
+    let rights = store.caller_rights();
+    let Some(spec) = spec.filter(|spec| !is_new || confine::may_mark(rights, spec)) else { return Ok(None) };
+    Ok(confine::mark(&store.read(), rights, None, spec)?)
 }
 
 /// Completes a spec that replaces the spec of the service with its name, and returns the warnings.
 pub(super) fn complete_update(
-    store: &Store,
+    store: &StoreView,
     spec: &mut pb::ServiceSpec,
     zeros: Zeros,
 ) -> Result<Vec<String>, ApiError> {

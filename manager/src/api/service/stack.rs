@@ -13,8 +13,9 @@ use crate::api::{ApiError, data, lookup};
 use crate::follow::deploys;
 use crate::stack::progress::pause_after_check;
 use crate::stack::{StackTransaction, deploy, notices, rollback};
-use crate::store::run::review::{author, unreviewed};
-use crate::store::{FileError, NetworkRefusal, ProposeError, Refusal, State, Store, Topics, Transaction};
+use crate::store::{
+    CallStore, Exemption, FileError, NetworkRefusal, ProposeError, Refusal, State, StoreView, Topics, Transaction,
+};
 use crate::sys;
 
 /// Maximum number of attempts to write a change. An attempt can fail with a version conflict,
@@ -32,7 +33,7 @@ const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
 /// Waits for the next reports of the nodes, if a deploy would be refused and the user may just have filled one
 /// of its volumes.
-pub(super) async fn await_copied_files(store: &Store, request: &pb::DeployStackRequest) {
+pub(super) async fn await_copied_files(store: &StoreView, request: &pb::DeployStackRequest) {
     let deadline = tokio::time::Instant::now() + REPORT_WAIT;
     let is_early = |state: &State| {
         data::may_await_files(state, request)
@@ -47,18 +48,18 @@ pub(super) async fn await_copied_files(store: &Store, request: &pb::DeployStackR
     }
 }
 
-pub(super) fn plan(store: &Store, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
-    let author = author().unwrap_or_default();
+pub(super) fn plan(store: &CallStore, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
+    let author = store.author();
     let StackTransaction { changes, mut plan } =
         deploys::plan(&store.read(), &author, request, sys::now(), sys::seed())?;
     plan.problems.extend(store.missing_rights(&changes));
     Ok(plan)
 }
 
-pub(super) async fn apply(store: &Store, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
+pub(super) async fn apply(store: &CallStore, request: &pb::DeployStackRequest) -> Result<pb::StackPlan, ApiError> {
     let name = request.spec.as_ref().map_or("", |spec| &spec.name);
     let _awake = store.wake_stack(name).await;
-    let author = author().unwrap_or_default();
+    let author = store.author();
     let plan = |state: &State| {
         let planned = deploys::plan(state, &author, request, sys::now(), sys::seed())?;
         Ok(deploys::record(state, &author, request, planned, sys::now()))
@@ -71,17 +72,18 @@ pub(super) async fn apply(store: &Store, request: &pb::DeployStackRequest) -> Re
 }
 
 /// Stores which notices a deploy has had. If this fails, the next deploy repeats them.
-async fn remember_notices(store: &Store, stack: &str, ids: &[u64]) {
+async fn remember_notices(store: &StoreView, stack: &str, ids: &[u64]) {
     for _ in 0..TRIES_MAX {
         let Some(change) = notices::remember(&store.read(), stack, ids) else { return };
-        match unreviewed(store.propose(Transaction { changes: vec![change], at: sys::now() })).await {
+        let transaction = Transaction { changes: vec![change], at: sys::now() };
+        match store.unreviewed(Exemption::SeenNotices).propose(transaction).await {
             Err(ProposeError::Refused(refusal)) if is_outdated(&refusal) => {}
             _ => return,
         }
     }
 }
 
-pub(super) async fn restore(store: &Store, request: &pb::RollbackStackRequest) -> Result<pb::StackPlan, ApiError> {
+pub(super) async fn restore(store: &CallStore, request: &pb::RollbackStackRequest) -> Result<pb::StackPlan, ApiError> {
     let _awake = store.wake_stack(&request.name).await;
     propose_stack(store, ("roll back", &request.name), |state| plan_restore(state, request)).await
 }
@@ -91,7 +93,7 @@ pub(super) fn plan_restore(state: &State, request: &pb::RollbackStackRequest) ->
     Ok(deploys::explain_rollback(state, &request.name, planned))
 }
 
-pub(super) async fn remove(store: &Store, name: &str) -> Result<(), ApiError> {
+pub(super) async fn remove(store: &CallStore, name: &str) -> Result<(), ApiError> {
     let plan = |state: &State| {
         let changes = deploy::remove(state, name, sys::seed()).or(deploys::has_follower(state, name).then(Vec::new));
         let changes = changes.ok_or_else(|| lookup::not_found("stack", &name))?;
@@ -102,14 +104,14 @@ pub(super) async fn remove(store: &Store, name: &str) -> Result<(), ApiError> {
 
 /// Plans a change from the newest state, and proposes it as one transaction.
 async fn propose_stack(
-    store: &Store,
+    store: &CallStore,
     (action, name): (&'static str, &str),
     plan: impl Fn(&State) -> Result<StackTransaction, ApiError>,
 ) -> Result<pb::StackPlan, ApiError> {
     let mut tries = 0;
     loop {
         tries += 1;
-        let author = author().unwrap_or_default();
+        let author = store.author();
         let StackTransaction { changes, mut plan } = {
             let state = store.read();
             let mut transaction = plan(&state)?;
@@ -148,13 +150,13 @@ fn is_outdated(refusal: &Refusal) -> bool {
     )
 }
 
-pub(super) fn watch(store: &Store, name: String) -> ReplyStream<pb::StackProgress> {
+pub(super) fn watch(store: &StoreView, name: String) -> ReplyStream<pb::StackProgress> {
     let (sender, receiver) = mpsc::channel(PROGRESS_MAX);
     Box::pin(with_producer(receiver, send_progress(store.clone(), name, sender)))
 }
 
 /// Sends the progress of a stack now and after each change, until the client disconnects.
-async fn send_progress(store: Store, name: String, out: mpsc::Sender<Result<pb::StackProgress, Status>>) {
+async fn send_progress(store: StoreView, name: String, out: mpsc::Sender<Result<pb::StackProgress, Status>>) {
     let mut subscription = store.subscribe_to(Topics { services: true, objects: true, ..Topics::NONE });
     let mut watch = ProgressWatch::new(store.clone());
     let mut sent = None;

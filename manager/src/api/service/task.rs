@@ -12,9 +12,9 @@ use super::control::{PAGE_MAX, ReplyStream, stream_entries};
 use crate::api::service_progress::placement_reason;
 use crate::api::single_writer::wait_reason;
 use crate::api::{ApiError, lookup, rollout};
-use crate::store::{LeaderState, State, Store};
+use crate::store::{LeaderState, State, StoreView};
 
-pub(super) fn list(store: &Store, request: &pb::ListTasksRequest) -> Result<ReplyStream<pb::TaskEntry>, ApiError> {
+pub(super) fn list(store: &StoreView, request: &pb::ListTasksRequest) -> Result<ReplyStream<pb::TaskEntry>, ApiError> {
     let ids = {
         let state = store.read();
         page(&state, requested_tasks(&state, request)?, request)
@@ -23,7 +23,7 @@ pub(super) fn list(store: &Store, request: &pb::ListTasksRequest) -> Result<Repl
     Ok(stream_entries(store.clone(), &ids, PAGE_MAX, convert))
 }
 
-pub(super) fn get(store: &Store, word: &str) -> Result<pb::TaskEntry, ApiError> {
+pub(super) fn get(store: &StoreView, word: &str) -> Result<pb::TaskEntry, ApiError> {
     let state = store.read();
     let id = lookup::task(&state, word)?.id;
     Ok(entry_with_spec(&state, &store.leader_state(), id).ok_or_else(|| lookup::not_found("task", &id))?)
@@ -31,7 +31,7 @@ pub(super) fn get(store: &Store, word: &str) -> Result<pb::TaskEntry, ApiError> 
 
 /// Finds the services and tasks whose logs are requested. Each name or id is first looked up as
 /// a service, and then as a task.
-pub(super) fn select_logs(store: &Store, request: pb::ServiceLogsRequest) -> Result<LogSelection, ApiError> {
+pub(super) fn select_logs(store: &StoreView, request: pb::ServiceLogsRequest) -> Result<LogSelection, ApiError> {
     let state = store.read();
     let options = request.options.unwrap_or_default().with_defaults();
     let mut selection = LogSelection { services: Vec::new(), tasks: Vec::new(), options };

@@ -16,8 +16,7 @@ use crate::api::service_progress::{follows_failure, service_progress, watch_rest
 use crate::policy::release_version;
 use crate::routes::RouteListing;
 use crate::stack::progress::{failure, newest_verdict, stack_progress};
-use crate::store::run::review::unreviewed;
-use crate::store::{Change, Release, State, Store, Transaction};
+use crate::store::{Change, Exemption, Release, State, StoreView, Transaction};
 use crate::sys;
 
 /// After this time, the routes are listed without the slow nodes, and so are pending.
@@ -31,7 +30,7 @@ type EdgeNeeds = (ServiceId, u64, Vec<String>);
 
 /// The memory of one stream of progress reports.
 pub(super) struct ProgressWatch {
-    store: Store,
+    store: StoreView,
     /// Failures of restarted tasks count from this time.
     since: Moment,
     began: Moment,
@@ -47,7 +46,7 @@ pub(super) struct ProgressWatch {
 }
 
 impl ProgressWatch {
-    pub(super) fn new(store: Store) -> Self {
+    pub(super) fn new(store: StoreView) -> Self {
         Self {
             releases: store.edges().releases.subscribe(),
             store,
@@ -121,11 +120,9 @@ impl ProgressWatch {
             Verdict::Failed(why) if has_waited => why,
             _ => return,
         };
-        let change = change(&self.store.read(), failure);
-        if let Some(change) = change
-            && let Err(error) =
-                unreviewed(self.store.propose(Transaction { changes: vec![change], at: sys::now() })).await
-        {
+        let Some(change) = change(&self.store.read(), failure) else { return };
+        let transaction = Transaction { changes: vec![change], at: sys::now() };
+        if let Err(error) = self.store.unreviewed(Exemption::ReleaseVerdict).propose(transaction).await {
             tracing::debug!(%error, "the history has not got a verdict");
         }
     }

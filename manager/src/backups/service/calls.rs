@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
 use super::reads::sort;
-use super::{BackupService, RpcResult};
+use super::{BackupService, RpcResult, target_access, write};
 use crate::backups::choice::{self, is_visible, short_id};
 use crate::backups::coverage::{covered, is_left_over, uncovered_records, uncovered_warning, update_records, want};
 use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
@@ -23,7 +23,7 @@ use crate::backups::restore::RestoreDraft;
 use crate::backups::{SnapshotError, automatic, holders, lost_copies, retry, safety, schedule, sources, targets};
 use crate::guard::UserCall;
 use crate::requests::{FreeDisks, Handover, HandoverJudge};
-use crate::store::run::review::unreviewed;
+use crate::store::{CallStore, Exemption, Store};
 use crate::sys;
 
 /// Interval at which a waiting call reads the state.
@@ -48,27 +48,34 @@ pub(super) fn shown(mut job: pb::BackupJob) -> pb::BackupJob {
     job
 }
 
+/// Stores the jobs that are new.
+pub(super) async fn start(store: &Store, jobs: Vec<pb::BackupJob>) -> RpcResult<pb::BackupJobs> {
+    write(store, |state| {
+        if state.backup_jobs().filter(|it| it.phase() == pb::BackupJobPhase::Queued).count() > QUEUED_MAX {
+            return Err(SnapshotError::Refused("start the job: too many are waiting; try again later".to_owned()));
+        }
+        Ok(jobs.iter().filter(|job| job.version == 0).cloned().flat_map(put).collect())
+    })
+    .await?;
+    Ok(Response::new(pb::BackupJobs { jobs: jobs.into_iter().map(shown).collect() }))
+}
+
 impl BackupService {
     fn admit<T>(&self, request: Request<T>) -> Result<(Arc<UserCall>, T), Status> {
         self.store.require_manager(&request)?;
         Ok((UserCall::of(&request), request.into_inner()))
     }
 
+    /// Like [`Self::admit`], for a call that proposes. Also returns the store of the call.
+    fn admit_change<T>(&self, request: Request<T>) -> Result<(CallStore, Arc<UserCall>, T), Status> {
+        let store = self.store.for_call(&request)?;
+        let (call, request) = self.admit(request)?;
+        Ok((store, call, request))
+    }
+
     fn targets(&self) -> RpcResult<pb::BackupTargets> {
         let targets = self.store.read().backup_targets().map(pb::BackupTarget::without_secrets).collect();
         Ok(Response::new(pb::BackupTargets { targets }))
-    }
-
-    /// Stores the jobs that are new.
-    pub(super) async fn start(&self, jobs: Vec<pb::BackupJob>) -> RpcResult<pb::BackupJobs> {
-        self.write(|state| {
-            if state.backup_jobs().filter(|it| it.phase() == pb::BackupJobPhase::Queued).count() > QUEUED_MAX {
-                return Err(SnapshotError::Refused("start the job: too many are waiting; try again later".to_owned()));
-            }
-            Ok(jobs.iter().filter(|job| job.version == 0).cloned().flat_map(put).collect())
-        })
-        .await?;
-        Ok(Response::new(pb::BackupJobs { jobs: jobs.into_iter().map(shown).collect() }))
     }
 
     /// Lets each node confirm that it sees the same folder as the leader. Returns warnings.
@@ -87,7 +94,7 @@ impl BackupService {
                 }
             }
         }
-        for mut job in unreviewed(self.start(jobs)).await?.into_inner().jobs {
+        for mut job in start(&self.store.unreviewed(Exemption::TargetProbe), jobs).await?.into_inner().jobs {
             while !job.has_ended() {
                 sleep(POLL_EVERY).await;
                 self.store.barrier().await.map_err(SnapshotError::Write)?;
@@ -136,7 +143,7 @@ impl BackupService {
 
     /// Reads the snapshots of some records from one target, or from all if `only` is empty.
     pub(super) async fn read(&self, names: &[String], only: &str) -> Result<pb::VolumeSnapshots, Status> {
-        let access = self.access()?;
+        let access = target_access(&self.store)?;
         let mut places = Vec::new();
         {
             let state = self.store.read();
@@ -205,12 +212,12 @@ impl Backups for BackupService {
         &self,
         request: Request<pb::AddBackupTargetRequest>,
     ) -> RpcResult<pb::AddedBackupTarget> {
-        let (_, request) = self.admit(request)?;
+        let (store, _, request) = self.admit_change(request)?;
         let _turn = self.claiming.lock().await;
         let is_only_tested = request.only_tests;
         let target = targets::requested(&self.store.read(), request, sys::now(), sys::seed())?;
         let is_new = target.version == 0;
-        let access = self.access()?;
+        let access = target_access(&self.store)?;
         let tested = match is_new {
             true => access.claim(&target).await,
             false => access.test(&target).await.map(|()| target.recovery_key().to_owned()),
@@ -224,7 +231,7 @@ impl Backups for BackupService {
         }
         warnings.extend(uncovered_warning(&self.store.read()));
         if !is_only_tested {
-            self.write(|state| Ok(targets::storing(state, &target))).await?;
+            write(&store, |state| Ok(targets::storing(state, &target))).await?;
         }
         Ok(Response::new(pb::AddedBackupTarget { is_new, warnings, is_only_tested }))
     }
@@ -236,18 +243,18 @@ impl Backups for BackupService {
     }
 
     async fn remove_backup_target(&self, request: Request<pb::BackupTargetRequest>) -> RpcResult<pb::BackupTargets> {
-        let (_, request) = self.admit(request)?;
-        self.write(|state| targets::removal(state, &request)).await?;
+        let (store, _, request) = self.admit_change(request)?;
+        write(&store, |state| targets::removal(state, &request)).await?;
         self.targets()
     }
 
     async fn resume_backup_target(&self, request: Request<pb::BackupTargetRequest>) -> RpcResult<pb::BackupTargets> {
-        let (_, request) = self.admit(request)?;
+        let (store, _, request) = self.admit_change(request)?;
         let _turn = self.claiming.lock().await;
         let target = targets::resumed(&self.store.read(), &request.name, sys::seed())?;
-        let claimed = self.access()?.claim(&target).await;
+        let claimed = target_access(&self.store)?.claim(&target).await;
         claimed.map_err(|error| SnapshotError::Refused(format!("resume backup target {}: {error}", target.name)))?;
-        self.write(|state| Ok(targets::storing(state, &target))).await?;
+        write(&store, |state| Ok(targets::storing(state, &target))).await?;
         self.targets()
     }
 
@@ -311,15 +318,15 @@ impl Backups for BackupService {
     }
 
     async fn create_snapshots(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<pb::BackupJobs> {
-        let (call, selector) = self.admit(request)?;
+        let (store, call, selector) = self.admit_change(request)?;
         // The first plan waits for the records that name the nodes, and the second one has their newest volumes.
         self.awaited_snapshot_jobs(&call, &selector).await?;
         self.until_reported(&selector, call.stacks()).await;
-        self.start(self.awaited_snapshot_jobs(&call, &selector).await?).await
+        start(&store, self.awaited_snapshot_jobs(&call, &selector).await?).await
     }
 
     async fn check_snapshots(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<pb::BackupJobs> {
-        let (call, selector) = self.admit(request)?;
+        let (store, call, selector) = self.admit_change(request)?;
         let mut jobs = Vec::new();
         {
             let state = self.store.read();
@@ -333,11 +340,11 @@ impl Backups for BackupService {
         if jobs.is_empty() {
             return Err(SnapshotError::Missing("check the snapshots: the managers know of none".to_owned()).into());
         }
-        self.start(jobs).await
+        start(&store, jobs).await
     }
 
     async fn restore_snapshot(&self, request: Request<pb::RestoreSnapshotRequest>) -> RpcResult<pb::BackupJobs> {
-        let (call, request) = self.admit(request)?;
+        let (store, call, request) = self.admit_change(request)?;
         let selector = request.snapshot.clone().unwrap_or_default();
         let names = self.own_names(&call, &selector, "restore")?;
         let mut found = self.read_enough(&names, &selector).await?;
@@ -361,27 +368,27 @@ impl Backups for BackupService {
             RestoreDraft { state: &state, request: &request, found: &found, now: sys::now(), disks, planned: &[] }
                 .plan(&names, sys::seed())?
         };
-        self.start(vec![job]).await
+        start(&store, vec![job]).await
     }
 
     async fn recover_node(&self, request: Request<pb::RecoverNodeRequest>) -> RpcResult<pb::NodeRecovery> {
-        let (_, request) = self.admit(request)?;
-        Ok(Response::new(self.recover(&request).await?))
+        let (store, _, request) = self.admit_change(request)?;
+        Ok(Response::new(self.recover(&store, &request).await?))
     }
 
     async fn cancel_restore(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<pb::CancelRestoreReply> {
-        let (call, selector) = self.admit(request)?;
+        let (store, call, selector) = self.admit_change(request)?;
         let names = self.own_names(&call, &selector, "restore")?;
-        self.write(|state| cancellation(state, &names, sys::now())).await?;
+        write(&store, |state| cancellation(state, &names, sys::now())).await?;
         Ok(Response::new(pb::CancelRestoreReply {}))
     }
 
     async fn remove_snapshots(&self, request: Request<pb::RemoveSnapshotsRequest>) -> RpcResult<pb::BackupJobs> {
-        let (call, pb::RemoveSnapshotsRequest { volume, ids }) = self.admit(request)?;
+        let (store, call, pb::RemoveSnapshotsRequest { volume, ids }) = self.admit_change(request)?;
         let names = self.own_names(&call, &pb::SnapshotSelector { volume, ..Default::default() }, "remove")?;
         let found = self.read(&names, "").await?;
         let jobs = removal_jobs(&self.store.read(), &ids, &found, sys::now(), sys::seed())?;
-        self.start(jobs).await
+        start(&store, jobs).await
     }
 
     async fn export_snapshot(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<Self::ExportSnapshotStream> {
@@ -395,7 +402,7 @@ impl Backups for BackupService {
         let detail = format!("export of snapshot {}", short_id(&snapshot.id));
         call.record_order(pb::AuditRecord { object, stack: record.stack.clone(), detail, ..Default::default() })
             .await?;
-        let parts = self.storing_findings(self.access()?.export(places, record, selector.paths));
+        let parts = self.storing_findings(target_access(&self.store)?.export(places, record, selector.paths));
         let parts =
             parts.map_err(|error| Status::from(SnapshotError::Refused(format!("export the snapshot: {error}"))));
         Ok(Response::new(parts.take_until(self.stop.clone().cancelled_owned()).boxed()))

@@ -8,18 +8,18 @@ use skep_proto::pb;
 use skep_proto::pb::backup_holders_server::BackupHolders;
 use tonic::{Request, Response, Status};
 
-use super::{BackupService, RpcResult};
+use super::{RpcResult, write};
 use crate::backups::{SnapshotError, holders};
 use crate::net::NodeLinks;
 use crate::policy::transfer_address;
-use crate::store::State;
+use crate::store::{State, Store};
 
 /// A request fails if the holder has not taken it after this time. The client repeats it.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The gRPC service `BackupHolders`.
 #[derive(Debug)]
-pub(crate) struct HolderService(pub BackupService, pub NodeLinks);
+pub(crate) struct HolderService(pub Store, pub NodeLinks);
 
 fn order(state: &State, client: NodeId, request: pb::HolderRequest) -> Result<(NodeId, pb::HolderOrder), Status> {
     let refused = |reason: &str| Status::failed_precondition(reason);
@@ -42,9 +42,9 @@ fn order(state: &State, client: NodeId, request: pb::HolderRequest) -> Result<(N
 #[tonic::async_trait]
 impl BackupHolders for HolderService {
     async fn request_holder(&self, request: Request<pb::HolderRequest>) -> RpcResult<pb::HolderOrder> {
-        let client = self.0.store.calling_node(&request)?;
+        let client = self.0.calling_node(&request)?;
         let is_listening = request.get_ref().port != 0;
-        let (holder, order) = order(&self.0.store.read(), client, request.into_inner())?;
+        let (holder, order) = order(&self.0.read(), client, request.into_inner())?;
         if is_listening {
             let (name, order) = (&order.holder_name, order.clone());
             let asking = self.1.ask(holder, ANSWER_TIME_MAX, |mut it| async move { it.serve_repository(order).await });
@@ -56,16 +56,16 @@ impl BackupHolders for HolderService {
     }
 
     async fn end_handover(&self, request: Request<pb::HolderRequest>) -> RpcResult<pb::BackupReportReply> {
-        let node = self.0.store.calling_node(&request)?;
+        let node = self.0.calling_node(&request)?;
         let path = request.into_inner().path;
-        self.0.write(|state| Ok(Vec::from_iter(holders::after_handover(state, node, &path)))).await?;
+        write(&self.0, |state| Ok(Vec::from_iter(holders::after_handover(state, node, &path)))).await?;
         Ok(Response::new(pb::BackupReportReply {}))
     }
 
     async fn get_holder_duty(&self, request: Request<pb::HolderRequest>) -> RpcResult<pb::HolderDuty> {
-        let node = self.0.store.calling_node(&request)?;
+        let node = self.0.calling_node(&request)?;
         // A former leader may not know that the node is the holder again.
-        self.0.store.barrier().await.map_err(SnapshotError::Write)?;
-        Ok(Response::new(holders::duty(&self.0.store.read(), node, &request.get_ref().path)))
+        self.0.barrier().await.map_err(SnapshotError::Write)?;
+        Ok(Response::new(holders::duty(&self.0.read(), node, &request.get_ref().path)))
     }
 }

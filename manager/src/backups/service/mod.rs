@@ -14,18 +14,19 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
 pub(crate) use self::holders::HolderService;
+pub(crate) use self::nodes::BackupAgentService;
 pub(crate) use self::removal::snapshot_before_removal;
 use super::SnapshotError;
 use crate::net::NodeLinks;
 use crate::store::run::TargetAccess;
-use crate::store::{Change, State, Store};
+use crate::store::{Change, State, Store, StoreView};
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
-/// The gRPC services `Backups` and `BackupAgent`.
+/// The gRPC service `Backups`.
 #[derive(Clone, Debug)]
 pub(crate) struct BackupService {
-    store: Store,
+    store: StoreView,
     stop: CancellationToken,
     /// Only the instance that answers users calls nodes.
     links: Option<NodeLinks>,
@@ -34,33 +35,32 @@ pub(crate) struct BackupService {
 }
 
 impl BackupService {
-    /// Creates the services. Their streams end when `stop` is cancelled.
-    pub(crate) fn new(store: Store, stop: CancellationToken) -> Self {
+    /// Creates the service. Its streams end when `stop` is cancelled.
+    pub(crate) fn new(store: StoreView, stop: CancellationToken) -> Self {
         Self { store, stop, links: None, claiming: Arc::default() }
     }
 
-    /// Lets the services call nodes.
+    /// Lets the service call nodes.
     pub(crate) fn with_links(self, links: NodeLinks) -> Self {
         Self { links: Some(links), ..self }
     }
+}
 
-    fn access(&self) -> Result<Arc<dyn TargetAccess>, Status> {
-        let access = self.store.backup_link().access.lock().clone();
-        access.ok_or_else(|| {
-            Status::unavailable("failed to reach the backup targets: the manager is starting; try again")
-        })
-    }
+fn target_access(store: &StoreView) -> Result<Arc<dyn TargetAccess>, Status> {
+    let access = store.backup_link().access.lock().clone();
+    access.ok_or_else(|| Status::unavailable("failed to reach the backup targets: the manager is starting; try again"))
+}
 
-    /// Stores the changes that `plan` returns. Plans again if a record has changed meanwhile.
-    async fn write(&self, plan: impl Fn(&State) -> Result<Vec<Change>, SnapshotError>) -> Result<(), SnapshotError> {
-        let mut has_changes = false;
-        let written = self
-            .store
-            .write(|state| Ok((plan(state).inspect(|changes| has_changes |= !changes.is_empty())?, ())))
-            .await;
-        if has_changes {
-            self.store.backup_link().news.notify_one();
-        }
-        written
+/// Stores the changes that `plan` returns. Plans again if a record has changed meanwhile.
+async fn write(
+    store: &Store,
+    plan: impl Fn(&State) -> Result<Vec<Change>, SnapshotError>,
+) -> Result<(), SnapshotError> {
+    let mut has_changes = false;
+    let written =
+        store.write(|state| Ok((plan(state).inspect(|changes| has_changes |= !changes.is_empty())?, ()))).await;
+    if has_changes {
+        store.backup_link().news.notify_one();
     }
+    written
 }

@@ -4,12 +4,23 @@ use skep_proto::pb::backup_agent_server::BackupAgent;
 use skep_proto::pb::{self, TargetMethod};
 use tonic::{Request, Response, Status};
 
-use super::{BackupService, RpcResult, snapshot_before_removal};
+use super::{RpcResult, snapshot_before_removal, target_access, write};
 use crate::backups::damage::after_report;
 use crate::backups::{SnapshotError, may_use, own_storage, safety, targets};
+use crate::store::Store;
 use crate::sys;
 
-impl BackupService {
+/// The gRPC service `BackupAgent`.
+#[derive(Debug)]
+pub(crate) struct BackupAgentService {
+    store: Store,
+}
+
+impl BackupAgentService {
+    pub(crate) fn new(store: Store) -> Self {
+        Self { store }
+    }
+
     /// Returns the target of a request, if a job of the caller allows it.
     async fn permitted(&self, request: &Request<pb::RepositoryRequest>) -> Result<pb::BackupTarget, Status> {
         let node = self.store.calling_node(request)?;
@@ -28,17 +39,17 @@ impl BackupService {
 }
 
 #[tonic::async_trait]
-impl BackupAgent for BackupService {
+impl BackupAgent for BackupAgentService {
     async fn report_backup_job(&self, request: Request<pb::BackupJobReport>) -> RpcResult<pb::BackupReportReply> {
         let node = self.store.calling_node(&request)?;
         let report = request.into_inner();
         let is_own = self.store.read().backup_jobs_on(node).any(|job| job.id == report.id);
         if is_own {
             let has_moved = self.store.backup_link().note_report(&report.id, report.done_bytes);
-            self.write(|state| Ok(safety::after_progress(state, &report, has_moved, sys::now()))).await?;
-            self.write(|state| Ok(own_storage::findings(state, node, &report))).await?;
+            write(&self.store, |state| Ok(safety::after_progress(state, &report, has_moved, sys::now()))).await?;
+            write(&self.store, |state| Ok(own_storage::findings(state, node, &report))).await?;
             let report = own_storage::remainder(&report);
-            self.write(|state| Ok(after_report(state, node, &report, sys::now()))).await?;
+            write(&self.store, |state| Ok(after_report(state, node, &report, sys::now()))).await?;
         }
         Ok(Response::new(pb::BackupReportReply {}))
     }
@@ -50,13 +61,17 @@ impl BackupAgent for BackupService {
 
     async fn get_repository_key(&self, request: Request<pb::RepositoryRequest>) -> RpcResult<pb::RepositoryGrant> {
         let target = self.permitted(&request).await?;
-        let key = self.access()?.key(&target, &request.get_ref().path).await.map_err(Status::failed_precondition)?;
+        let key = target_access(&self.store)?
+            .key(&target, &request.get_ref().path)
+            .await
+            .map_err(Status::failed_precondition)?;
         Ok(Response::new(pb::RepositoryGrant { key, ..Default::default() }))
     }
 
     async fn get_target_permit(&self, request: Request<pb::RepositoryRequest>) -> RpcResult<pb::RepositoryGrant> {
         let target = self.permitted(&request).await?;
-        let url = self.access()?.sign(&target, request.get_ref()).await.map_err(Status::failed_precondition)?;
+        let url =
+            target_access(&self.store)?.sign(&target, request.get_ref()).await.map_err(Status::failed_precondition)?;
         Ok(Response::new(pb::RepositoryGrant { url, ..Default::default() }))
     }
 }

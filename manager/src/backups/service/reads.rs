@@ -9,9 +9,9 @@ use skep_proto::pb;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::BackupService;
+use super::{BackupService, target_access, write};
 use crate::backups::{damage, sources};
-use crate::store::run::review::unreviewed;
+use crate::store::Exemption;
 
 /// When the answers of some targets are enough, the others still get this long. Then they count as silent.
 const STRAGGLER_TIME: Duration = Duration::from_secs(3);
@@ -59,14 +59,15 @@ impl BackupService {
 
     /// Stores the damage that lists and exports have met. If that fails, the next read meets it again.
     pub(super) async fn store_findings(&self) {
-        let found = self.access().map(|access| access.take_findings()).unwrap_or_default();
-        let written = unreviewed(self.write(|state| {
+        let found = target_access(&self.store).map(|access| access.take_findings()).unwrap_or_default();
+        let store = self.store.unreviewed(Exemption::FoundDamage);
+        let written = write(&store, |state| {
             let mut changes = Vec::new();
             for ((backup, target), findings) in &found {
                 damage::store(state, &mut changes, backup, target, findings);
             }
             Ok(changes)
-        }));
+        });
         if let Err(error) = written.await {
             tracing::warn!(%error, "the damage in a backup target cannot be recorded");
         }

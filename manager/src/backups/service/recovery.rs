@@ -7,13 +7,14 @@ use skep_proto::model::{Moment, NodeId};
 use skep_proto::pb;
 use tonic::Status;
 
-use super::BackupService;
+use super::calls::start;
+use super::{BackupService, write};
 use crate::backups::recovery::{EmptySlot, LostNode, RecoveryDraft};
 use crate::backups::unattended::{Decision, LostStack, lost_stacks};
 use crate::backups::{choice, recovery_notes};
 use crate::guard::leader_note;
 use crate::requests::FreeDisks;
-use crate::store::State;
+use crate::store::{CallStore, State, Store};
 use crate::sys;
 
 /// Time between two looks at the lost nodes.
@@ -37,6 +38,14 @@ fn outage(lost: &LostStack<'_>) -> Outage {
     (lost.node.id, lost.node.status.since, lost.name.to_owned(), lost.claims.len())
 }
 
+async fn release_slots(store: &Store, empty: Vec<EmptySlot>) -> Result<(), Status> {
+    for slot in empty {
+        // A slot that has shared its volume has followed an earlier one.
+        write(store, |state| Ok(slot.release(state).unwrap_or_default())).await?;
+    }
+    Ok(())
+}
+
 impl BackupService {
     async fn read_lost(&self, names: &[String]) -> Result<pb::VolumeSnapshots, Status> {
         let selector = pb::SnapshotSelector::default();
@@ -52,15 +61,11 @@ impl BackupService {
         RecoveryDraft { state, node, found, disks, now: sys::now() }.plan(sys::seed())
     }
 
-    async fn release(&self, empty: Vec<EmptySlot>) -> Result<(), Status> {
-        for slot in empty {
-            // A slot that has shared its volume has followed an earlier one.
-            self.write(|state| Ok(slot.release(state).unwrap_or_default())).await?;
-        }
-        Ok(())
-    }
-
-    pub(super) async fn recover(&self, request: &pb::RecoverNodeRequest) -> Result<pb::NodeRecovery, Status> {
+    pub(super) async fn recover(
+        &self,
+        store: &CallStore,
+        request: &pb::RecoverNodeRequest,
+    ) -> Result<pb::NodeRecovery, Status> {
         let names = {
             let state = self.store.read();
             LostNode::find(&state, &request.node)?.records(&state)
@@ -76,24 +81,24 @@ impl BackupService {
             plan.jobs = plan.jobs.into_iter().map(super::calls::shown).collect();
             return Ok(plan);
         }
-        plan.jobs = self.start(plan.jobs).await?.into_inner().jobs;
+        plan.jobs = start(store, plan.jobs).await?.into_inner().jobs;
         let release = |state: &State| LostNode::find(state, &request.node).ok()?.release_databases(state, sys::now());
-        self.write(|state| Ok(Vec::from_iter(release(state)))).await?;
-        self.release(empty).await?;
+        write(store, |state| Ok(Vec::from_iter(release(state)))).await?;
+        release_slots(store, empty).await?;
         Ok(plan)
     }
 
     /// Recovers the stacks that ask for it, and keeps the notes on all recoveries, while this manager leads.
-    pub(in crate::backups) async fn watch_lost_nodes(&self) {
+    pub(in crate::backups) async fn watch_lost_nodes(&self, store: &Store) {
         let leading_since = sys::now();
         let (mut attempts, mut emptied) = (BTreeMap::new(), Vec::new());
         loop {
             let began = tokio::time::Instant::now();
             emptied.retain(|(at, _): &(Moment, _)| sys::now() < *at + recovery_notes::SHOWN);
-            let due = self.review_losses(&mut attempts, &emptied, leading_since);
+            let due = self.review_losses(store, &mut attempts, &emptied, leading_since);
             let pause = ROUND_PERIOD.max(began.elapsed() * 50);
             for outage in due {
-                let ended = self.recover_stack(&outage, leading_since).await;
+                let ended = self.recover_stack(store, &outage, leading_since).await;
                 let failure = ended.map(|note| emptied.extend(note.map(|it| (sys::now(), it)))).err();
                 let own: &mut Attempts = attempts.entry(outage).or_default();
                 own.next_at = sys::now() + RETRY_DELAY * (1 << own.count.min(8));
@@ -106,6 +111,7 @@ impl BackupService {
     /// Publishes the notes, and returns the outages whose turn has come.
     fn review_losses(
         &self,
+        store: &Store,
         attempts: &mut BTreeMap<Outage, Attempts>,
         emptied: &[(Moment, pb::RecoveryNote)],
         leading_since: Moment,
@@ -125,13 +131,18 @@ impl BackupService {
             due.extend((decision == Decision::Due && own.is_none_or(|it| it.next_at <= now)).then(|| outage(lost)));
         }
         notes.extend(recovery_notes::of_few_managers(&state));
-        self.store.set_recoveries(notes);
+        store.set_recoveries(notes);
         due
     }
 
     /// Starts the restores of a stack. The slots that start empty follow in a later round, when all data is back,
     /// and their note is returned.
-    async fn recover_stack(&self, wanted: &Outage, leading_since: Moment) -> Result<Option<pb::RecoveryNote>, Status> {
+    async fn recover_stack(
+        &self,
+        store: &Store,
+        wanted: &Outage,
+        leading_since: Moment,
+    ) -> Result<Option<pb::RecoveryNote>, Status> {
         let names = {
             let state = self.store.read();
             state.node(wanted.0).map(|node| LostNode::of_stack(node, &wanted.2).records(&state)).unwrap_or_default()
@@ -153,14 +164,14 @@ impl BackupService {
         };
         let (note, has_jobs) = (recovery_notes::of_plan(&wanted.2, &plan, wanted.1), !plan.jobs.is_empty());
         if has_jobs {
-            self.start(plan.jobs).await?;
+            start(store, plan.jobs).await?;
         } else {
-            self.release(empty).await?;
+            release_slots(store, empty).await?;
         }
         let note = Some(note).filter(|it| !it.text.is_empty());
         let record =
             |it: &pb::RecoveryNote| leader_note("RecoverNode", format!("node {}", it.node_name), &it.stack, &it.text);
-        self.write(|_| Ok(Vec::from_iter(note.as_ref().map(record)))).await?;
+        write(store, |_| Ok(Vec::from_iter(note.as_ref().map(record)))).await?;
         Ok(note.filter(|_| !has_jobs))
     }
 }

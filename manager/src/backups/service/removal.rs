@@ -7,8 +7,7 @@ use skep_proto::pb;
 use tokio::time::sleep;
 
 use crate::backups::{SnapshotError, safety};
-use crate::store::Store;
-use crate::store::run::review::unreviewed;
+use crate::store::{Exemption, StoreView};
 use crate::sys;
 
 /// Interval at which the call reads the state of the job.
@@ -20,15 +19,16 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 /// # Errors
 /// If this manager is no longer the leader.
 pub(crate) async fn snapshot_before_removal(
-    store: &Store,
+    store: &StoreView,
     node: NodeId,
     found: &pb::FoundVolume,
 ) -> Result<Option<pb::SafetySnapshot>, SnapshotError> {
-    let order = store.write(|state| {
+    let ordering = store.unreviewed(Exemption::SafetySnapshot);
+    let order = ordering.write(|state| {
         let (id, changes) = safety::before_removal(state, node, found, sys::now(), sys::seed()).unzip();
         Ok::<_, SnapshotError>((changes.unwrap_or_default(), id))
     });
-    let Some(id): Option<String> = unreviewed(order).await? else { return Ok(None) };
+    let Some(id): Option<String> = order.await? else { return Ok(None) };
     store.backup_link().news.notify_one();
     loop {
         sleep(POLL_EVERY).await;

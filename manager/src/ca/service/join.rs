@@ -12,8 +12,8 @@ use skep_proto::pb;
 use super::super::certificate::{Root, Subject, sign_request};
 use super::super::error::CaError;
 use super::super::token::{self, AcceptedToken, return_use};
-use super::{CaService, reply};
-use crate::store::{Change, ProposeError, Refusal};
+use super::{CaService, current_cluster, reply, write};
+use crate::store::{CallStore, Change, ProposeError, Refusal};
 use crate::sys;
 
 /// Maximum number of attempts to commit a join or its cancellation. An attempt fails if it races
@@ -21,19 +21,23 @@ use crate::sys;
 const TRIES: u32 = 4;
 
 impl CaService {
-    pub(super) async fn join_node(&self, request: pb::JoinRequest) -> Result<pb::JoinReply, CaError> {
+    pub(super) async fn join_node(
+        &self,
+        store: &CallStore,
+        request: pb::JoinRequest,
+    ) -> Result<pb::JoinReply, CaError> {
         let attempt = attempt_of(&request.attempt)?;
         let mut tries = 0;
         loop {
             tries += 1;
-            let cluster = self.cluster()?;
+            let cluster = current_cluster(&self.store)?;
             let existing = attempt.and_then(|attempt| self.node_of_attempt(attempt));
             let (node, changes) = match existing {
                 Some(existing) => existing_node(&cluster, &request, &existing)?,
                 None => self.new_node(&cluster, &request, attempt).await?,
             };
             let (id, role, reply) = (node.id, node.role, reply(&node, &cluster));
-            match self.write([changes, vec![Change::PutNode(Box::new(node))]].concat()).await {
+            match write(store, [changes, vec![Change::PutNode(Box::new(node))]].concat()).await {
                 Ok(()) => {
                     tracing::info!(node.id = %id, ?role, "node joined");
                     return Ok(reply);
@@ -88,10 +92,10 @@ impl CaService {
             let Some(node) = self.node_of_attempt(attempt).filter(|node| node.has_never_connected()) else {
                 return Ok(false);
             };
-            let given_back = return_use(&*self.cluster()?, &request.token, node.role);
+            let given_back = return_use(&*current_cluster(&self.store)?, &request.token, node.role);
             let removal = Change::RemoveNode { node: node.id, if_version: node.meta.version };
             let use_back = given_back.map(|cluster| Change::PutCluster(Box::new(cluster)));
-            match self.write(std::iter::once(removal).chain(use_back).collect()).await {
+            match write(&self.store, std::iter::once(removal).chain(use_back).collect()).await {
                 Ok(()) => {
                     tracing::info!(node.id = %node.id, "removed a node whose join was cancelled before it connected");
                     return Ok(true);

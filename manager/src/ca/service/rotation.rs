@@ -21,10 +21,10 @@ use super::super::certificate::{Root, Subject, cross_sign, sign_for_key};
 use super::super::error::CaError;
 use super::super::root;
 use super::super::run::generate_root;
-use super::CaService;
+use super::{current_cluster, write};
 use crate::caller::validity;
 use crate::limits::WAITING_NODES_SHOWN_MAX;
-use crate::store::{Change, RotationProgress, State};
+use crate::store::{CallStore, Change, RotationProgress, State, StoreView};
 use crate::sys;
 
 /// Maximum time between two progress messages to a caller that watches the rotation.
@@ -37,11 +37,25 @@ enum WatchPhase {
     Over,
 }
 
-impl CaService {
+/// The gRPC service `Authority`.
+#[derive(Clone, Debug)]
+pub(crate) struct AuthorityService {
+    store: StoreView,
+}
+
+impl AuthorityService {
+    pub(crate) fn new(store: StoreView) -> Self {
+        Self { store }
+    }
+
     /// Starts a root rotation, and cancels an earlier rotation that is still running. Certificates
     /// from the cancelled rotation stay in use until their next renewal.
-    pub(super) async fn begin_rotation(&self, request: pb::RotateRootRequest) -> Result<pb::RotationProgress, CaError> {
-        let cluster = self.cluster()?;
+    pub(super) async fn begin_rotation(
+        &self,
+        store: &CallStore,
+        request: pb::RotateRootRequest,
+    ) -> Result<pb::RotationProgress, CaError> {
+        let cluster = current_cluster(&self.store)?;
         let (certificate, key) = match (request.certificate.is_empty(), request.key.is_empty()) {
             (true, true) => generate_root()?,
             (false, false) => (with_final_newline(request.certificate), with_final_newline(request.key)),
@@ -56,7 +70,7 @@ impl CaService {
             after.spec = with_certificate_life(after.spec, request.certificate_life_ms)?;
         }
         check_chain(&after)?;
-        self.write(vec![Change::PutCluster(Box::new(after))]).await?;
+        write(store, vec![Change::PutCluster(Box::new(after))]).await?;
         tracing::info!("the root certificate is being replaced");
         self.rotation_progress()
     }
@@ -80,7 +94,7 @@ impl CaService {
     /// complete.
     pub(super) fn follow_rotation(&self) -> Result<BoxStream<'static, Result<pb::RotationProgress, Status>>, CaError> {
         let (service, watch) = (self.clone(), self.store.watch_rotation_progress());
-        self.cluster()?;
+        current_cluster(&self.store)?;
         let states = stream::unfold((service, watch, WatchPhase::First), |(service, mut watch, phase)| async move {
             match phase {
                 WatchPhase::First => {}
@@ -102,16 +116,20 @@ impl CaService {
     }
 
     /// Abandons nodes, so that the rotation no longer waits for them.
-    pub(super) async fn abandon_nodes(&self, nodes: &[Vec<u8>]) -> Result<pb::RotationProgress, CaError> {
+    pub(super) async fn abandon_nodes(
+        &self,
+        store: &CallStore,
+        nodes: &[Vec<u8>],
+    ) -> Result<pb::RotationProgress, CaError> {
         let nodes: Result<Vec<NodeId>, _> = nodes.iter().map(|id| NodeId::from_bytes(id)).collect();
         let nodes = nodes.map_err(ConvertError::from)?;
-        let mut after = Cluster::clone(&*self.cluster()?);
+        let mut after = Cluster::clone(&*current_cluster(&self.store)?);
         let rotation = after.rotation.as_mut().ok_or(CaError::NoRotation)?;
         for node in nodes {
             check_abandon(&self.store.read(), node)?;
             rotation.abandoned.insert(node);
         }
-        self.write(vec![Change::PutCluster(Box::new(after))]).await?;
+        write(store, vec![Change::PutCluster(Box::new(after))]).await?;
         self.rotation_progress()
     }
 
@@ -124,7 +142,7 @@ impl CaService {
 }
 
 #[tonic::async_trait]
-impl Authority for CaService {
+impl Authority for AuthorityService {
     type WatchRotationStream = BoxStream<'static, Result<pb::RotationProgress, Status>>;
 
     async fn rotate_root(
@@ -132,7 +150,8 @@ impl Authority for CaService {
         request: Request<pb::RotateRootRequest>,
     ) -> Result<Response<pb::RotationProgress>, Status> {
         self.store.require_manager(&request)?;
-        Ok(Response::new(self.begin_rotation(request.into_inner()).await?))
+        let store = self.store.for_call(&request)?;
+        Ok(Response::new(self.begin_rotation(&store, request.into_inner()).await?))
     }
 
     async fn watch_rotation(
@@ -145,7 +164,8 @@ impl Authority for CaService {
 
     async fn abandon(&self, request: Request<pb::AbandonRequest>) -> Result<Response<pb::RotationProgress>, Status> {
         self.store.require_manager(&request)?;
-        Ok(Response::new(self.abandon_nodes(&request.into_inner().nodes).await?))
+        let store = self.store.for_call(&request)?;
+        Ok(Response::new(self.abandon_nodes(&store, &request.into_inner().nodes).await?))
     }
 }
 

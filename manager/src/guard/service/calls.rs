@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 use super::body::{BodySide, GuardedBody};
 use super::issuers::Issuers;
 use super::named_object;
-use crate::caller::{ApiUser, Caller, CallerStacks, ForwardedBy, PeerAddress, has_limited_rights};
+use crate::caller::{ApiUser, Caller, ForwardedBy, PeerAddress, has_limited_rights};
 use crate::guard::backlog::{AuditBacklog, bounded};
 use crate::guard::describe::{describe, hostname, records};
 use crate::guard::identity::{ANONYMOUS, Actor};
@@ -28,8 +28,7 @@ use crate::guard::scope::{Filter, Scope};
 use crate::guard::site_secrets;
 use crate::guard::{GuardError, changes, names, short_ids};
 use crate::limits::TOKEN_STREAMS_MAX;
-use crate::store::run::review::{Reviewer, reviewed};
-use crate::store::{Change, ProposeError, State, Store, Transaction};
+use crate::store::{Change, ProposeError, Reviewer, State, Store, StoreView, Transaction};
 use crate::sys;
 
 /// Minimum time between two writes of the backlog.
@@ -40,7 +39,7 @@ type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 /// Stands in front of the services of a manager.
 #[derive(Clone, Debug)]
 pub(crate) struct Guard {
-    pub(super) store: Store,
+    pub(super) store: StoreView,
     own: NodeId,
     /// Lock it after the state.
     pub(super) backlog: Arc<Mutex<AuditBacklog>>,
@@ -60,7 +59,7 @@ pub(crate) struct UserCall {
 }
 
 impl Guard {
-    pub(crate) fn new(store: Store, own: NodeId) -> Self {
+    pub(crate) fn new(store: StoreView, own: NodeId) -> Self {
         let issuers = Arc::new(Issuers::new(store.clone()));
         Self { store, own, backlog: Arc::default(), streams: Arc::default(), issuers }
     }
@@ -89,7 +88,7 @@ impl Guard {
         let is_admin = call.actor.rights().role == ApiRole::Admin;
         let extensions = request.extensions_mut();
         extensions.insert(Arc::clone(&call));
-        extensions.insert(CallerStacks(call.stacks().to_vec()));
+        extensions.insert::<Arc<dyn Reviewer>>(call.clone());
         if call.right == Some(Right::Exec) {
             extensions.insert(ApiUser { name: call.actor.name(), is_admin, peer: call.peer.clone() });
         }
@@ -101,7 +100,7 @@ impl Guard {
             request = request.map(|body| GuardedBody::wrap(body, BodySide::Request, &call, Some(filter)));
         }
         if !is_limited {
-            return Box::pin(reviewed(call, serve(request)));
+            return serve(request);
         }
         if let Some(filter) = names::filter(request.uri().path())
             && call.scope(&self.store.read()).finds_only_its_own()
@@ -110,11 +109,11 @@ impl Guard {
         }
         let (on_request, on_reply) = rule.filter(|_| !is_admin).map_or((None, None), |rule| (rule.request, rule.reply));
         let answer = serve(request.map(|body| GuardedBody::wrap(body, BodySide::Request, &call, on_request)));
-        Box::pin(reviewed(call.clone(), async move {
+        Box::pin(async move {
             let mut response = answer.await?;
             call.censor(response.headers_mut());
             Ok(response.map(|body| GuardedBody::wrap(body, BodySide::Reply, &call, on_reply)))
-        }))
+        })
     }
 
     fn admit(&self, request: &Request<Body>, right: Option<Right>) -> (UserCall, Result<(), GuardError>) {
@@ -158,17 +157,17 @@ impl Guard {
     }
 
     /// Writes the backlog whenever it is due, until `stop` is cancelled.
-    pub(crate) async fn run(self, stop: CancellationToken) {
+    pub(crate) async fn run(self, store: Store, stop: CancellationToken) {
         let writing = async {
             loop {
                 tokio::time::sleep(WRITE_PERIOD).await;
                 let batch = {
-                    let state = self.store.read();
+                    let state = store.read();
                     self.backlog.lock().begin_write(&state, sys::now())
                 };
                 let Some(batch) = batch else { continue };
                 let changes = vec![Change::Audit(Box::new(batch))];
-                let result = self.store.propose(Transaction { changes, at: sys::now() }).await;
+                let result = store.propose(Transaction { changes, at: sys::now() }).await;
                 self.backlog.lock().end_write(result.is_ok(), sys::now());
             }
         };

@@ -16,7 +16,7 @@ use skep_proto::pb;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::guard::login::{Identity, IssuerKeys, LoginError, SignedToken, discovery_url, encode};
-use crate::store::Store;
+use crate::store::StoreView;
 
 /// A request fails if it has no whole answer after this time.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);
@@ -35,7 +35,7 @@ const CODES_PERIOD: Duration = Duration::from_secs(60);
 /// The way to the issuers of all rules.
 #[derive(Debug)]
 pub(super) struct Issuers {
-    store: Store,
+    store: StoreView,
     /// By URL and private CA.
     keys: Mutex<BTreeMap<(String, String), Arc<KeySource>>>,
     /// The times and addresses of the codes that have failed, or are being sent.
@@ -52,7 +52,7 @@ struct KeySource {
 }
 
 impl Issuers {
-    pub(super) fn new(store: Store) -> Self {
+    pub(super) fn new(store: StoreView) -> Self {
         Self { store, keys: Mutex::default(), codes: Mutex::default() }
     }
 

@@ -9,19 +9,22 @@ use skep_proto::pb::{self, AuditKind, AuditRecord};
 use tonic::Status;
 
 use super::calls::{Guard, UserCall};
-use super::rights::root_digest;
+use super::rights::{change_tokens, root_digest};
 use crate::guard::backlog::bounded;
 use crate::guard::identity::{ANONYMOUS, valid_token};
 use crate::guard::login::{self, Expected, Identity, LoginError};
-use crate::store::Change;
-use crate::store::run::review::unreviewed;
+use crate::store::{CallStore, Change, Exemption};
 use crate::sys;
 
 /// Maximum size of a code with its verifier and its URL in bytes. A larger one is not sent to the issuer.
 const CODE_BYTES_MAX: usize = 16 << 10;
 
 impl Guard {
-    pub(super) async fn add_rule(&self, request: pb::CreateLoginRuleRequest) -> Result<pb::LoginRule, Status> {
+    pub(super) async fn add_rule(
+        &self,
+        store: &CallStore,
+        request: pb::CreateLoginRuleRequest,
+    ) -> Result<pb::LoginRule, Status> {
         let pb::CreateLoginRuleRequest { rule, mut rights, valid_for_ms, client_secret, trusted_claims } = request;
         rights.iter_mut().for_each(pb::ApiRights::confine_by_default);
         let rule = login::checked(rule.unwrap_or_default(), &trusted_claims)?;
@@ -42,7 +45,7 @@ impl Guard {
         }
         let text = LoginRuleText { digest: bearer.digest, name }.to_string();
         let reply = pb::LoginRule { text, ..stored.rule.clone().unwrap_or_default() };
-        self.change_tokens(vec![Change::CreateApiToken(Box::new(token)), Change::SetLoginRule(Box::new(stored))])
+        change_tokens(store, vec![Change::CreateApiToken(Box::new(token)), Change::SetLoginRule(Box::new(stored))])
             .await?;
         Ok(reply)
     }
@@ -68,7 +71,7 @@ impl Guard {
         };
         let reply = pb::CreateApiTokenReply { token: Some((&token).into()), text: bearer.to_string() };
         let changes = vec![Change::AddLogin { rule, token: Box::new(token) }, Change::Audit(Box::new(audit))];
-        unreviewed(self.change_tokens(changes)).await?;
+        change_tokens(&self.store.unreviewed(Exemption::Login), changes).await?;
         Ok(reply)
     }
 

@@ -10,8 +10,7 @@ use tonic::{Request, Status};
 use super::UserCall;
 use crate::guard::backlog::bounded;
 use crate::requests::ApiError;
-use crate::store::run::review::unreviewed;
-use crate::store::{Change, State, Transaction};
+use crate::store::{Change, Exemption, State, Transaction};
 use crate::sys;
 
 impl UserCall {
@@ -43,7 +42,7 @@ impl UserCall {
         let batch =
             AuditBatch { records: vec![bounded(self.completed(AuditKind::Change, record))], ..Default::default() };
         let transaction = Transaction { changes: vec![Change::Audit(Box::new(batch))], at: sys::now() };
-        unreviewed(self.guard.store.propose(transaction)).await.map_err(ApiError::Write)?;
+        self.guard.store.unreviewed(Exemption::OrderRecord).propose(transaction).await.map_err(ApiError::Write)?;
         Ok(())
     }
 

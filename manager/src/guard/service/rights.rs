@@ -19,7 +19,7 @@ use crate::guard::describe::hostname;
 use crate::guard::identity::Actor;
 use crate::guard::login;
 use crate::requests::{ApiError, lookup};
-use crate::store::{Change, State, Transaction};
+use crate::store::{Change, State, Store, Transaction};
 use crate::sys;
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -31,6 +31,14 @@ fn streamed<T: Send + 'static>(items: Vec<T>) -> RpcResult<BoxStream<'static, Re
 /// Returns the digest by which clients recognize the swarm.
 pub(super) fn root_digest(state: &State) -> Result<RootDigest, ApiError> {
     Ok(state.cluster().ok_or(ApiError::NoCluster)?.worker_token.parse::<JoinToken>()?.digest)
+}
+
+pub(super) async fn change_tokens(store: &Store, changes: Vec<Change>) -> Result<(), ApiError> {
+    store.propose(Transaction { changes, at: sys::now() }).await?;
+    // The barrier tells the followers about the commit, because they check tokens themselves.
+    // If it fails, the change is still made.
+    let _ = store.barrier().await;
+    Ok(())
 }
 
 impl Guard {
@@ -53,14 +61,6 @@ impl Guard {
         let expires_at = (valid_for_ms != 0).then(|| Moment(created_at.0.saturating_add(valid_for_ms)));
         Ok((bearer, ApiToken { id, name, hash: bearer.hash(), rights, created_at, expires_at, last_used_at: None }))
     }
-
-    pub(super) async fn change_tokens(&self, changes: Vec<Change>) -> Result<(), ApiError> {
-        self.store.propose(Transaction { changes, at: sys::now() }).await?;
-        // The barrier tells the followers about the commit, because they check tokens themselves.
-        // If it fails, the change is still made.
-        let _ = self.store.barrier().await;
-        Ok(())
-    }
 }
 
 #[tonic::async_trait]
@@ -79,11 +79,12 @@ impl Rights for Guard {
         &self,
         request: Request<pb::CreateApiTokenRequest>,
     ) -> RpcResult<pb::CreateApiTokenReply> {
+        let store = self.store.for_call(&request)?;
         let mut request = self.on_manager(request)?;
         request.rights.iter_mut().for_each(pb::ApiRights::confine_by_default);
         let (bearer, token) = self.new_token(request)?;
         let reply = pb::CreateApiTokenReply { token: Some((&token).into()), text: bearer.to_string() };
-        self.change_tokens(vec![Change::CreateApiToken(Box::new(token))]).await?;
+        change_tokens(&store, vec![Change::CreateApiToken(Box::new(token))]).await?;
         Ok(Response::new(reply))
     }
 
@@ -103,14 +104,16 @@ impl Rights for Guard {
     }
 
     async fn remove_api_token(&self, request: Request<pb::RemoveApiTokenRequest>) -> RpcResult<pb::ApiToken> {
+        let store = self.store.for_call(&request)?;
         let word = self.on_manager(request)?.r#ref;
         let token = lookup::api_token(&self.store.read(), &word).map_err(ApiError::Lookup)?.clone();
-        self.change_tokens(vec![Change::RemoveApiToken(token.id)]).await?;
+        change_tokens(&store, vec![Change::RemoveApiToken(token.id)]).await?;
         Ok(Response::new((&token).into()))
     }
 
     async fn create_login_rule(&self, request: Request<pb::CreateLoginRuleRequest>) -> RpcResult<pb::LoginRule> {
-        self.add_rule(self.on_manager(request)?).await.map(Response::new)
+        let store = self.store.for_call(&request)?;
+        self.add_rule(&store, self.on_manager(request)?).await.map(Response::new)
     }
 
     async fn list_login_rules(
@@ -136,12 +139,13 @@ impl Rights for Guard {
     }
 
     async fn log_out(&self, request: Request<pb::LogOutRequest>) -> RpcResult<pb::LogOutReply> {
+        let store = self.store.for_call(&request)?;
         let actor = UserCall::of(&request).actor.clone();
         self.on_manager(request)?;
         if let Actor::Token(token) = actor
             && token.rule_name().is_some()
         {
-            self.change_tokens(vec![Change::RemoveApiToken(token.id)]).await?;
+            change_tokens(&store, vec![Change::RemoveApiToken(token.id)]).await?;
         }
         Ok(Response::new(pb::LogOutReply {}))
     }

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use crate::guard::GuardError;
 use crate::guard::identity::authenticate;
-use crate::store::Store;
+use crate::store::StoreView;
 use crate::sys;
 
 /// How often an open call checks its token. One timer covers removal, expiry and jumps of the clock.
@@ -16,7 +16,7 @@ const RECHECK_PERIOD: Duration = Duration::from_millis(200);
 
 /// The API tokens that this manager knows. The leader checks each call again.
 #[derive(Clone, Debug)]
-pub struct ApiTokens(pub(crate) Store);
+pub struct ApiTokens(pub(crate) StoreView);
 
 impl ApiTokens {
     /// Returns the stored form of a valid token.

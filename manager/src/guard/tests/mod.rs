@@ -1,5 +1,6 @@
 //! Tests of the rules, on a swarm in which the stacks `bank` and `shop` share the network `proxy`.
 
+mod calls;
 mod property;
 mod tables;
 

@@ -22,7 +22,7 @@ use crate::history::selection::HistoryPlan;
 use crate::history::timeline::MergedDiary;
 use crate::limits::LOG_READERS_MAX;
 use crate::net::NodeLinks;
-use crate::store::Store;
+use crate::store::StoreView;
 use crate::sys;
 
 /// Further calls are refused. One token may have half of them.
@@ -37,7 +37,7 @@ type Query = Request<pb::HistoryQuery>;
 /// Answers questions about the past.
 #[derive(Clone, Debug)]
 pub(crate) struct HistoryService {
-    pub(super) store: Store,
+    pub(super) store: StoreView,
     pub(super) links: NodeLinks,
     pub(super) stop: CancellationToken,
     permits: Arc<Semaphore>,
@@ -50,7 +50,7 @@ fn reply(notes: AnswerNotes, pages: impl Iterator<Item = pb::HistoryPage>) -> Re
 }
 
 impl HistoryService {
-    pub(crate) fn new(store: Store, links: NodeLinks, stop: CancellationToken) -> Self {
+    pub(crate) fn new(store: StoreView, links: NodeLinks, stop: CancellationToken) -> Self {
         let [permits, log_permits] = [CALLS_MAX, LOG_READERS_MAX].map(|count| Arc::new(Semaphore::new(count)));
         Self { store, links, stop, permits, log_permits }
     }

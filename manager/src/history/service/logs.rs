@@ -24,7 +24,7 @@ use super::lines::{LineMerge, SOURCES_MAX};
 use super::nodes::{NodeAnswer, NodeMessage};
 use crate::history::HistoryError;
 use crate::history::selection::HistoryPlan;
-use crate::store::{State, Store};
+use crate::store::{State, StoreView};
 
 /// The time between two looks for further nodes, and between two questions to a lost one.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -78,7 +78,7 @@ fn produced<T: Send + 'static, F: Future + Send + 'static>(
 
 /// Turns pages of the history into replies.
 struct LogReplies {
-    store: Store,
+    store: StoreView,
     /// `None` for a task of another node than the one that has sent it.
     sources: Vec<Option<pb::LogSource>>,
     out: Sender<pb::ServiceLogsReply>,

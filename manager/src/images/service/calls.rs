@@ -13,12 +13,12 @@ use skep_proto::pb::{self, ImageOrigin};
 use tonic::{Request, Response, Status};
 
 use super::ImageService;
-use crate::caller::CallerStacks;
 use crate::data::explain::name_of;
 use crate::images::meaning::{NameLookup, NamedImage};
 use crate::images::owners::ImageUser;
 use crate::images::{ClusterImageError, records, removal};
 use crate::limits::IMAGE_COPY_TIME_MAX;
+use crate::store::CallStore;
 use crate::sys;
 
 /// A search for a name ignores the nodes that have not answered after this time.
@@ -29,15 +29,10 @@ const SWEEP_TIME_MAX: Duration = Duration::from_secs(10);
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
-/// Returns the stacks to which the caller is limited. Empty: the caller has all stacks.
-fn stacks_of<T>(request: &Request<T>) -> Vec<String> {
-    request.extensions().get::<CallerStacks>().map(|stacks| stacks.0.clone()).unwrap_or_default()
-}
-
 impl ImageService {
-    fn admit<T>(&self, request: Request<T>) -> Result<T, Status> {
+    fn admit<T>(&self, request: Request<T>) -> Result<(CallStore, T), Status> {
         self.store.require_manager(&request)?;
-        Ok(request.into_inner())
+        Ok((self.store.for_call(&request)?, request.into_inner()))
     }
 
     async fn find_on(&self, node: NodeId, name: String) -> Option<pb::NodeImage> {
@@ -85,16 +80,20 @@ impl ImageService {
 
     async fn share(
         &self,
-        stacks: &[String],
+        store: &CallStore,
         request: &pb::ShareImageRequest,
     ) -> Result<pb::ShareImageReply, ClusterImageError> {
+        let stacks = &store.caller_rights().stacks;
         let name = &ImageReference::parse(&request.reference)?;
         let asking = NodeId::from_bytes(&request.node)?;
         if request.publishes {
-            return self.publish(stacks, request, name, asking).await;
+            return self.publish(store, request, name, asking).await;
         }
         if let Some(digest) = name.digest().filter(|_| request.is_public) {
-            return self.write(|state| Ok(records::mark_public(state, digest))).await.map(|()| Default::default());
+            return self
+                .write(store, |state| Ok(records::mark_public(state, digest)))
+                .await
+                .map(|()| Default::default());
         }
         let found = self.search(stacks, request, name, asking).await;
         let (chosen, mut reply) =
@@ -116,7 +115,7 @@ impl ImageService {
         }
         // A worker of a release takes no orders, but its user may have loaded the image there too.
         let may_have_second = || !owners.is_empty() && self.listening().len() < records::COPIES;
-        reply.warnings.extend(match self.keep(image, &owners).await {
+        reply.warnings.extend(match self.keep(store, image, &owners).await {
             Err(error @ ClusterImageError::Copies { .. }) if may_have_second() => {
                 Some(format!("only nodes that have the image can run it, because the swarm has failed to {error}"))
             }
@@ -128,11 +127,12 @@ impl ImageService {
     /// Stores the build of a stack.
     async fn publish(
         &self,
-        stacks: &[String],
+        store: &CallStore,
         request: &pb::ShareImageRequest,
         name: &ImageReference,
         asking: NodeId,
     ) -> Result<pb::ShareImageReply, ClusterImageError> {
+        let stacks = &store.caller_rights().stacks;
         let digest = request.local.clone().unwrap_or_default().id;
         let mut reply = pb::ShareImageReply { digest, ..Default::default() };
         if request.dry_run {
@@ -149,14 +149,15 @@ impl ImageService {
             is_published: true,
             ..self.blobs_of(&reply.digest, Some(asking)).await?
         };
-        reply.warnings.extend(self.keep(image, &[asking]).await?);
+        reply.warnings.extend(self.keep(store, image, &[asking]).await?);
         Ok(reply)
     }
 
     /// Removes a tag or images, and lets the nodes free their space.
-    async fn remove(&self, stacks: &[String], wanted: &pb::ImageSelector) -> Result<(), ClusterImageError> {
+    async fn remove(&self, store: &CallStore, wanted: &pb::ImageSelector) -> Result<(), ClusterImageError> {
+        let stacks = &store.caller_rights().stacks;
         let mut sweep = None;
-        let written = self.write(|state| {
+        let written = self.write(store, |state| {
             let removal = removal::plan(ImageUser { state, stacks }, wanted)?;
             sweep = match wanted.repository.as_str() {
                 "" => Some(pb::BlobSweep::default()),
@@ -200,7 +201,8 @@ impl ImageService {
         Ok(pb::ImageContent { parts: Some(parts), holders: vec![owner.to_bytes()], ..Default::default() })
     }
 
-    async fn push(&self, stacks: &[String], request: pb::PushImageRequest) -> Result<(), ClusterImageError> {
+    async fn push(&self, store: &CallStore, request: pb::PushImageRequest) -> Result<(), ClusterImageError> {
+        let stacks = &store.caller_rights().stacks;
         let pb::PushImageRequest { repository, tag, parts, node, host, subject, is_foreign_host } = request;
         ImageReference::parse(&repository)?;
         self.until_listening(NodeId::from_bytes(&node)?).await;
@@ -225,7 +227,7 @@ impl ImageService {
             subject,
             ..Default::default()
         };
-        self.keep(image, &[]).await.map(drop)
+        self.keep(store, image, &[]).await.map(drop)
     }
 
     async fn copy_blob(&self, request: pb::BlobCopyRequest) -> Result<(), ClusterImageError> {
@@ -252,7 +254,7 @@ impl ClusterImages for ImageService {
         &self,
         request: Request<pb::ImageSelector>,
     ) -> RpcResult<Self::ListClusterImagesStream> {
-        let wanted = self.admit(request)?;
+        let (_, wanted) = self.admit(request)?;
         let state = self.store.read();
         let entries = records::selected(&state, &wanted).into_iter().map(|(_, image)| {
             let nodes = records::live_holders(&state, image).into_iter().map(|id| name_of(&state, id));
@@ -262,21 +264,25 @@ impl ClusterImages for ImageService {
     }
 
     async fn remove_cluster_image(&self, request: Request<pb::ImageSelector>) -> RpcResult<pb::ImageDone> {
-        self.remove(&stacks_of(&request), &self.admit(request)?).await?;
+        let (store, request) = self.admit(request)?;
+        self.remove(&store, &request).await?;
         Ok(Response::new(pb::ImageDone {}))
     }
 
     async fn share_image(&self, request: Request<pb::ShareImageRequest>) -> RpcResult<pb::ShareImageReply> {
-        Ok(Response::new(self.share(&stacks_of(&request), &self.admit(request)?).await?))
+        let (store, request) = self.admit(request)?;
+        Ok(Response::new(self.share(&store, &request).await?))
     }
 
     async fn push_image(&self, request: Request<pb::PushImageRequest>) -> RpcResult<pb::ImageDone> {
-        self.push(&stacks_of(&request), self.admit(request)?).await?;
+        let (store, request) = self.admit(request)?;
+        self.push(&store, request).await?;
         Ok(Response::new(pb::ImageDone {}))
     }
 
     async fn get_blob_copy(&self, request: Request<pb::BlobCopyRequest>) -> RpcResult<pb::ImageDone> {
-        self.copy_blob(self.admit(request)?).await?;
+        let (_, request) = self.admit(request)?;
+        self.copy_blob(request).await?;
         Ok(Response::new(pb::ImageDone {}))
     }
 }

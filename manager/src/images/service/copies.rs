@@ -10,6 +10,7 @@ use super::ImageService;
 use super::orders::explain;
 use crate::data::explain::name_of;
 use crate::images::{ClusterImageError, records};
+use crate::store::CallStore;
 use crate::sys;
 
 /// After this many nodes have failed to store an image, no further node is asked.
@@ -80,6 +81,7 @@ impl ImageService {
     /// the other nodes are down.
     pub(super) async fn keep(
         &self,
+        store: &CallStore,
         mut image: pb::ImageContent,
         preferred: &[NodeId],
     ) -> Result<Option<String>, ClusterImageError> {
@@ -96,7 +98,7 @@ impl ImageService {
         }
         image.stored_at = sys::now().0;
         records::set_holders(&self.store.read(), &mut image, copies.holders);
-        self.write(|state| Ok(records::put(state, image.clone(), ObjectId::new(sys::random_id())))).await?;
+        self.write(store, |state| Ok(records::put(state, image.clone(), ObjectId::new(sys::random_id())))).await?;
         let is_short = count < self.store.read().nodes().filter(|node| !node.has_left()).take(records::COPIES).count();
         Ok(is_short.then(|| format!("only one node that is up stores {name}; the next node that connects gets a copy")))
     }

@@ -13,13 +13,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::ClusterImageError;
 use crate::net::NodeLinks;
-use crate::store::{Change, ProposeError, Refusal, State, Store, Transaction};
+use crate::store::{Change, ProposeError, Refusal, State, Store, StoreView, Transaction};
 use crate::sys;
 
 /// The gRPC services `ClusterImages` and `ImageAgent`.
 #[derive(Clone, Debug)]
 pub struct ImageService {
-    store: Store,
+    store: StoreView,
     links: NodeLinks,
     stop: CancellationToken,
     board: Arc<Mutex<orders::OrderBoard>>,
@@ -34,22 +34,23 @@ const TRIES_MAX: usize = 10;
 impl ImageService {
     /// Creates the services. The repair ends when `stop` is cancelled.
     #[must_use]
-    pub fn new(store: Store, links: NodeLinks, stop: CancellationToken) -> Self {
+    pub fn new(store: StoreView, links: NodeLinks, stop: CancellationToken) -> Self {
         Self { store, links, stop, board: Arc::default(), writes: Arc::new(tokio::sync::Semaphore::new(1)) }
     }
 
     /// Stores the changes that `plan` returns in one transaction.
     async fn write(
         &self,
+        store: &Store,
         mut plan: impl FnMut(&State) -> Result<Vec<Change>, ClusterImageError>,
     ) -> Result<(), ClusterImageError> {
         let (_turn, mut tries) = (self.writes.acquire().await, 1);
         loop {
-            let changes = plan(&self.store.read())?;
+            let changes = plan(&store.read())?;
             if changes.is_empty() {
                 return Ok(());
             }
-            match self.store.propose(Transaction { changes, at: sys::now() }).await {
+            match store.propose(Transaction { changes, at: sys::now() }).await {
                 Err(ProposeError::Refused(Refusal::Stale { .. } | Refusal::ObjectExists { .. }))
                     if tries < TRIES_MAX =>
                 {

@@ -14,6 +14,7 @@ use super::ImageService;
 use super::copies::ImageCopies;
 use crate::group::Leadership;
 use crate::images::{ClusterImageError, records, usage};
+use crate::store::Store;
 use crate::sys;
 
 const ROUND_DELAY: Duration = Duration::from_secs(1);
@@ -32,12 +33,12 @@ const REPAIRS_MAX: usize = 4;
 
 impl ImageService {
     /// Runs the loop whenever this manager leads, until the services stop.
-    pub async fn run(self, mut leadership: watch::Receiver<Leadership>) {
+    pub async fn run(self, store: Store, mut leadership: watch::Receiver<Leadership>) {
         let terms = async {
             while let Ok(term) = leadership.wait_for(|now| now.is_leader).await.map(|now| now.term) {
-                let leading = Self { store: self.store.in_term(term), ..self.clone() };
+                let leading = store.in_term(term);
                 tokio::select! {
-                    () = leading.maintain() => {}
+                    () = self.maintain(&leading) => {}
                     is_closed = async { leadership.wait_for(|now| !now.is_leader || now.term != term).await.is_err() } => {
                         if is_closed {
                             return;
@@ -49,7 +50,7 @@ impl ImageService {
         self.stop.run_until_cancelled(terms).await;
     }
 
-    async fn maintain(&self) {
+    async fn maintain(&self, store: &Store) {
         let (mut reviewed_at, mut failed) = (sys::now(), BTreeMap::<ObjectId, Moment>::new());
         let mut removed_at = reviewed_at;
         loop {
@@ -61,7 +62,7 @@ impl ImageService {
             }
             if now.since(removed_at) >= REMOVAL_PERIOD {
                 removed_at = now;
-                if let Err(error) = self.remove_outdated(now).await {
+                if let Err(error) = self.remove_outdated(store, now).await {
                     tracing::debug!(error = %chain(&error), "unused images were not removed");
                 }
             }
@@ -69,15 +70,15 @@ impl ImageService {
             let mut due = self.lacking();
             due.retain(|(id, ..)| !failed.contains_key(id));
             let repairs = stream::iter(due)
-                .map(|(id, image, holders)| async move { (id, self.repair(id, image, holders).await) });
+                .map(|(id, image, holders)| async move { (id, self.repair(store, id, image, holders).await) });
             let results: Vec<_> = repairs.buffer_unordered(REPAIRS_MAX).collect().await;
             failed.extend(results.into_iter().filter(|(_, is_whole)| !is_whole).map(|(id, _)| (id, sys::now())));
         }
     }
 
-    async fn remove_outdated(&self, now: Moment) -> Result<(), ClusterImageError> {
+    async fn remove_outdated(&self, store: &Store, now: Moment) -> Result<(), ClusterImageError> {
         let mut blobs = BTreeSet::new();
-        let written = self.write(|state| {
+        let written = self.write(store, |state| {
             let removal = usage::garbage(state, now);
             blobs = removal.blobs;
             Ok(removal.changes)
@@ -105,7 +106,7 @@ impl ImageService {
     }
 
     /// Returns whether no node has failed, or the image has all its copies anyway.
-    async fn repair(&self, id: ObjectId, image: pb::ImageContent, holders: Vec<NodeId>) -> bool {
+    async fn repair(&self, store: &Store, id: ObjectId, image: pb::ImageContent, holders: Vec<NodeId>) -> bool {
         let (sources, mut copies) = (Vec::from_iter(image.holder_ids()), ImageCopies { holders, failures: Vec::new() });
         let parts = self.board.lock().protect(&image);
         self.copy(&parts, &sources, &[], &mut copies).await;
@@ -118,7 +119,7 @@ impl ImageService {
         if copies.holders.is_empty() {
             return is_whole;
         }
-        let written = self.write(|state| {
+        let written = self.write(store, |state| {
             let stored = state.object(ObjectKind::Image, id).and_then(|it| Some((&**it, it.spec.content.image()?)));
             let unchanged = stored.filter(|(_, now)| now.holders == image.holders);
             let set = |image: &mut _| records::set_holders(state, image, copies.holders.clone());

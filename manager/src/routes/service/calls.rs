@@ -13,8 +13,8 @@ use tonic::{Request, Response, Status};
 
 use super::RouteService;
 use super::logs::AccessLogReader;
+use super::pause::carry_out;
 use super::settings::check_settings;
-use crate::caller::CallerStacks;
 use crate::requests::ApiError;
 use crate::routes::listing::RouteListing;
 use crate::routes::{pause, proxies};
@@ -104,7 +104,7 @@ impl Routes for RouteService {
 
     async fn route_logs(&self, request: Request<pb::RouteLogsRequest>) -> RpcResult<Self::RouteLogsStream> {
         self.store.require_manager(&request)?;
-        let stacks = request.extensions().get::<CallerStacks>().cloned().unwrap_or_default();
+        let stacks = self.store.for_call(&request)?.caller_stacks();
         let reader = AccessLogReader::open(self.clone(), request.into_inner(), stacks).await?;
         let batches = stream::unfold(reader, |mut reader| async move { Some((reader.next().await?, reader)) });
         Ok(Response::new(batches.boxed()))
@@ -118,25 +118,28 @@ impl Routes for RouteService {
 
     async fn set_edge_settings(&self, request: Request<pb::EdgeSettings>) -> RpcResult<pb::EdgeSettings> {
         self.store.require_manager(&request)?;
+        let store = self.store.for_call(&request)?;
         let edge = request.into_inner();
         check_settings(&self.store.read(), &edge)?;
         let mut cluster = Cluster::clone(self.store.read().cluster().ok_or(ApiError::NoCluster)?);
         cluster.edge = proxies::stored(edge, cluster.edge);
         let edge = proxies::shown(cluster.edge.clone());
         let changes = vec![Change::PutCluster(Box::new(cluster))];
-        self.store.propose(Transaction { changes, at: sys::now() }).await.map_err(ApiError::Write)?;
+        store.propose(Transaction { changes, at: sys::now() }).await.map_err(ApiError::Write)?;
         Ok(Response::new(edge))
     }
 
     async fn pause_routes(&self, request: Request<pb::PauseRoutesRequest>) -> RpcResult<pb::PausedHosts> {
         self.store.require_manager(&request)?;
+        let store = self.store.for_call(&request)?;
         let plan = pause::pause(&self.store.read(), request.into_inner(), sys::now())?;
-        self.carry_out(plan).await.map(Response::new)
+        carry_out(&store, plan).await.map(Response::new)
     }
 
     async fn resume_routes(&self, request: Request<pb::ResumeRoutesRequest>) -> RpcResult<pb::PausedHosts> {
         self.store.require_manager(&request)?;
+        let store = self.store.for_call(&request)?;
         let plan = pause::resume(&self.store.read(), &request.get_ref().r#ref)?;
-        self.carry_out(plan).await.map(Response::new)
+        carry_out(&store, plan).await.map(Response::new)
     }
 }

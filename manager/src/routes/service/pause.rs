@@ -6,29 +6,26 @@ use skep_proto::pb;
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::RouteService;
 use crate::requests::ApiError;
 use crate::routes::pause::{PausePlan, check_edges};
-use crate::store::{ProposeError, Transaction};
+use crate::store::{CallStore, ProposeError, Transaction};
 use crate::sys;
 
 /// After this time, the call fails, and names a node that has not followed.
 const NODES_WAIT_MAX: Duration = Duration::from_secs(10);
 
-impl RouteService {
-    pub(super) async fn carry_out(&self, plan: PausePlan) -> Result<pb::PausedHosts, Status> {
-        let PausePlan { changes, hosts } = plan;
-        let mut index = self.store.read().index();
-        if !changes.is_empty() {
-            index = self.store.propose(Transaction { changes, at: sys::now() }).await.map_err(ApiError::Write)?;
-        }
-        drop(timeout(NODES_WAIT_MAX, self.store.until_edges_have(index)).await);
-        let board = self.store.edges();
-        let table = board.table.borrow().clone().filter(|_| *board.checked.borrow() >= index);
-        let table = table.ok_or(ApiError::Write(ProposeError::NotLeader))?;
-        let reports = board.reports.borrow().clone();
-        let generation = table.generation.min(index);
-        check_edges(&self.store.read(), &table.public, &reports, generation)?;
-        Ok(pb::PausedHosts { hosts })
+pub(super) async fn carry_out(store: &CallStore, plan: PausePlan) -> Result<pb::PausedHosts, Status> {
+    let PausePlan { changes, hosts } = plan;
+    let mut index = store.read().index();
+    if !changes.is_empty() {
+        index = store.propose(Transaction { changes, at: sys::now() }).await.map_err(ApiError::Write)?;
     }
+    drop(timeout(NODES_WAIT_MAX, store.until_edges_have(index)).await);
+    let board = store.edges();
+    let table = board.table.borrow().clone().filter(|_| *board.checked.borrow() >= index);
+    let table = table.ok_or(ApiError::Write(ProposeError::NotLeader))?;
+    let reports = board.reports.borrow().clone();
+    let generation = table.generation.min(index);
+    check_edges(&store.read(), &table.public, &reports, generation)?;
+    Ok(pb::PausedHosts { hosts })
 }

@@ -12,7 +12,7 @@ use skep_proto::pb::{self, BackupJobPhase};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::Store;
+use super::{Store, StoreView};
 use crate::store::State;
 
 /// A job fails if its node does not report for this long.
@@ -96,7 +96,9 @@ impl Store {
     pub fn set_target_access(&self, access: Arc<dyn TargetAccess>) {
         *self.inner.backups.access.lock() = Some(access);
     }
+}
 
+impl StoreView {
     pub(crate) fn backup_link(&self) -> &BackupLink {
         &self.inner.backups
     }

@@ -13,7 +13,7 @@ use skep_proto::pb;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::Store;
+use super::StoreView;
 use super::stack_uses::StackUses;
 use crate::policy::{Findings, TrafficHistory};
 use crate::store::Release;
@@ -83,7 +83,7 @@ pub(crate) struct EdgeBoard {
     pub(crate) uses: StackUses,
 }
 
-impl Store {
+impl StoreView {
     /// Returns the route table and the reports of the edges.
     pub(crate) fn edges(&self) -> &EdgeBoard {
         &self.inner.edges

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use skep_proto::model::{NodeId, Service, Slot, TaskId};
 
-use super::Store;
+use super::StoreView;
 
 /// A container that runs one command with the current revision of a service.
 #[derive(Clone, Debug)]
@@ -19,7 +19,7 @@ pub(crate) struct OneOff {
 }
 
 /// Keeps a one-off container in the list until it is dropped.
-pub(crate) struct OneOffEntry(Store, TaskId);
+pub(crate) struct OneOffEntry(StoreView, TaskId);
 
 impl Drop for OneOffEntry {
     fn drop(&mut self) {
@@ -27,7 +27,7 @@ impl Drop for OneOffEntry {
     }
 }
 
-impl Store {
+impl StoreView {
     /// Adds a one-off container to the list.
     pub(crate) fn add_one_off(&self, one_off: OneOff) -> OneOffEntry {
         let entry = OneOffEntry(self.clone(), one_off.id);

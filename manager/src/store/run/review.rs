@@ -1,17 +1,26 @@
 //! Shows each transaction of a user's call to a reviewer before it is proposed.
 //!
-//! The reviewer belongs to the tokio task of the call, and is no argument. So the author of an RPC
-//! cannot forget it, but must not propose from a spawned task.
+//! A service that answers users holds a [`StoreView`], which cannot propose. It has two ways to a
+//! handle that can:
+//! - [`StoreView::for_call`] takes the reviewer that the guard has put into the request. A request
+//!   without a reviewer is refused.
+//! - [`StoreView::unreviewed`] needs an [`Exemption`], which names the reason.
+//!
+//! The reviewer is part of the handle, so it also applies in a stream or in a spawned task.
 
+use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 
-use skep_proto::model::{ApiRights, ApiRole};
+use skep_proto::model::ApiRights;
 use skep_proto::pb;
 
-use super::Store;
+use super::{Store, StoreView};
+use crate::caller::{CallerError, CallerStacks};
 use crate::store::{Change, ProposeError, State, Transaction};
 
-/// Decides on the changes of one caller, and describes them for the audit log.
+/// Decides on the changes of one caller, and describes them for the audit log. The guard adds an
+/// `Arc<dyn Reviewer>` to the extensions of each request that it admits.
 pub(crate) trait Reviewer: Send + Sync {
     /// Fails if the caller lacks a right.
     fn check(&self, state: &State, changes: &[Change]) -> Result<(), ProposeError>;
@@ -29,48 +38,96 @@ pub(crate) trait Reviewer: Send + Sync {
     fn rights(&self) -> &ApiRights;
 }
 
-tokio::task_local! {
-    static REVIEWER: Option<Arc<dyn Reviewer>>;
+impl fmt::Debug for dyn Reviewer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Reviewer").field(&self.author()).finish()
+    }
 }
 
-/// Runs a call whose proposals must pass `reviewer`.
-pub(crate) fn reviewed<F: Future>(reviewer: Arc<dyn Reviewer>, call: F) -> impl Future<Output = F::Output> {
-    REVIEWER.scope(Some(reviewer), call)
+/// The reason why a service for users proposes a change without a check of rights and without the
+/// reviewer's audit record.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Exemption {
+    /// The proof of identity replaces the rights. The transaction has its own audit record.
+    Login,
+    /// The transaction is itself the audit record of an order to a node.
+    OrderRecord,
+    /// The leader notes which notices a deploy has shown. The deploy has had its review.
+    SeenNotices,
+    /// The leader stores its own verdict on a release, which a viewer may be the first to see.
+    ReleaseVerdict,
+    /// The nodes test a new backup target. The target has its review when it is stored.
+    TargetProbe,
+    /// The leader stores the damage that it has met while it read a backup target.
+    FoundDamage,
+    /// The leader orders a snapshot before a removal. The right to remove the volume covers it.
+    SafetySnapshot,
+    /// The daemon of a manager reports a step of a git follower. No token may make this call.
+    FollowerReport,
 }
 
-/// Runs a proposal of the reviewer itself.
-pub(crate) fn unreviewed<F: Future>(proposal: F) -> impl Future<Output = F::Output> {
-    REVIEWER.scope(None, proposal)
+/// The store of one call. Each of its transactions passes the reviewer of that call.
+#[derive(Clone, Debug)]
+pub(crate) struct CallStore {
+    store: Store,
+    reviewer: Arc<dyn Reviewer>,
 }
 
-fn reviewer() -> Option<Arc<dyn Reviewer>> {
-    REVIEWER.try_with(Clone::clone).ok().flatten()
+impl Deref for CallStore {
+    type Target = Store;
+
+    fn deref(&self) -> &Store {
+        &self.store
+    }
 }
 
-/// Returns the name of the current caller, if the call has one.
-pub(crate) fn author() -> Option<String> {
-    reviewer().map(|reviewer| reviewer.author())
+impl CallStore {
+    /// Returns the name of the caller.
+    pub(crate) fn author(&self) -> String {
+        self.reviewer.author()
+    }
+
+    /// Returns the rights of the caller.
+    pub(crate) fn caller_rights(&self) -> &ApiRights {
+        self.reviewer.rights()
+    }
+
+    /// Returns the stacks to which the caller is limited.
+    pub(crate) fn caller_stacks(&self) -> CallerStacks {
+        CallerStacks(self.caller_rights().stacks.clone())
+    }
+
+    /// Returns all rights that the caller lacks for a deploy with these changes.
+    pub(crate) fn missing_rights(&self, changes: &[Change]) -> Vec<pb::StackProblem> {
+        self.reviewer.problems(&self.read(), changes)
+    }
 }
 
-/// Returns the rights of the current caller.
-pub(crate) fn caller_rights() -> ApiRights {
-    reviewer().map_or(ApiRights::of(ApiRole::Admin), |reviewer| reviewer.rights().clone())
+impl StoreView {
+    /// Returns the store of the call to which a request belongs.
+    ///
+    /// # Errors
+    /// If the guard has not given the request a reviewer.
+    pub(crate) fn for_call<T>(&self, request: &tonic::Request<T>) -> Result<CallStore, CallerError> {
+        let reviewer = request.extensions().get::<Arc<dyn Reviewer>>().ok_or(CallerError::Unreviewed)?;
+        let store = Store { view: self.clone(), reviewer: Some(Arc::clone(reviewer)) };
+        Ok(CallStore { store, reviewer: Arc::clone(reviewer) })
+    }
+
+    /// Returns a handle whose proposals pass no reviewer. Use it for one write, and do not keep it.
+    pub(crate) fn unreviewed(&self, _reason: Exemption) -> Store {
+        Store { view: self.clone(), reviewer: None }
+    }
 }
 
 impl Store {
-    /// Returns all rights that the current caller lacks for a deploy with these changes.
-    pub(crate) fn missing_rights(&self, changes: &[Change]) -> Vec<pb::StackProblem> {
-        reviewer().map(|reviewer| reviewer.problems(&self.read(), changes)).unwrap_or_default()
-    }
-
+    /// Checks a transaction and adds its audit record, if this handle belongs to a call.
     pub(super) fn review(&self, transaction: &mut Transaction) -> Result<(), ProposeError> {
-        let review = |reviewer: Arc<dyn Reviewer>| {
-            let state = self.read();
-            reviewer.check(&state, &transaction.changes)?;
-            let record = reviewer.record(&state, transaction);
-            transaction.changes.extend(record);
-            Ok(())
-        };
-        reviewer().map_or(Ok(()), review)
+        let Some(reviewer) = &self.reviewer else { return Ok(()) };
+        let state = self.read();
+        reviewer.check(&state, &transaction.changes)?;
+        let record = reviewer.record(&state, transaction);
+        transaction.changes.extend(record);
+        Ok(())
     }
 }

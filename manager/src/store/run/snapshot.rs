@@ -4,13 +4,13 @@ use skep_proto::pb::SnapshotChunk;
 
 use super::super::chunk::{CHUNK_POSITIONS, HeadChunks, tasks};
 use super::super::freeze::FrozenId;
-use super::Store;
+use super::StoreView;
 
 /// Iterates over the chunks of the state at one Raft index. When the reader is dropped, the frozen
 /// state is released.
 #[derive(Debug)]
 pub struct SnapshotReader {
-    store: Store,
+    store: StoreView,
     id: FrozenId,
     index: u64,
     head: HeadChunks,
@@ -26,7 +26,7 @@ pub struct SnapshotReplaced;
 
 impl SnapshotReader {
     /// Creates a reader with a point-in-time view of the current state.
-    pub(super) fn new(store: &Store) -> Self {
+    pub(super) fn new(store: &StoreView) -> Self {
         let mut state = store.inner.state.write();
         let (id, index, head) = (state.freeze(), state.index(), HeadChunks::new(&state));
         Self { store: store.clone(), id, index, head, next: Some(0) }

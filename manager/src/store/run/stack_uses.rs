@@ -9,7 +9,7 @@ use skep_proto::model::stack::stack_of;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::Store;
+use super::StoreView;
 use crate::store::Topics;
 
 /// A command waits this long for its stack, and then goes on. It may be the repair.
@@ -44,7 +44,7 @@ impl StackUses {
 #[derive(Debug)]
 #[must_use]
 pub struct StackUse {
-    store: Store,
+    store: StoreView,
     name: String,
 }
 
@@ -61,7 +61,7 @@ impl Drop for StackUse {
     }
 }
 
-impl Store {
+impl StoreView {
     /// Begins to wake a stack, if this manager leads.
     pub fn use_stack(&self, name: &str) -> StackUse {
         let name = name.to_ascii_lowercase();

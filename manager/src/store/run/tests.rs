@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 
 use super::*;
 use crate::store::fixture::{create, node, node_id, service, service_id, task, task_id, transaction};
-use crate::store::{Change, ObservedStatus, TaskPlacement, testing};
+use crate::store::{Change, ObservedStatus, TaskPlacement, Topics, testing};
 use skep_proto::model::{Moment, TaskState};
 
 /// Returns a store with one node, one service, and one task on the node.

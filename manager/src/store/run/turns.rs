@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Store;
+use super::StoreView;
 
 /// The queue of all streams of a manager. The lock serves them in the order of their requests.
 pub(super) type TurnQueue = Arc<Mutex<()>>;
@@ -22,7 +22,7 @@ pub(crate) struct UpdateTurn {
     waiting: Option<AbortOnDropHandle<()>>,
 }
 
-impl Store {
+impl StoreView {
     /// Returns the means by which the stream of a node waits for its turns.
     pub(crate) fn update_turn(&self) -> UpdateTurn {
         UpdateTurn { queue: Arc::clone(&self.inner.turns), waiting: None }
