@@ -23,7 +23,6 @@ use super::body::WatchedBody;
 use super::linger::LingeringStream;
 use super::proxy_header;
 use super::registry::{ConnectionActivity, ConnectionRegistry, KnownConnection, OpenRequest};
-use super::resets::ResetWatcher;
 use crate::refusal::EdgeRefusal;
 use crate::site::{ClientSocket, ProxyDuty, SiteResponse, Sites};
 use crate::tls::{ACME_PROTOCOL, SiteCertificates, canonical_host, is_peer};
@@ -68,7 +67,6 @@ struct ServedConnection {
 struct OpenStream {
     stream: Box<dyn ByteStream>,
     host: String,
-    has_chosen_http2: bool,
 }
 
 /// Serves plain HTTP in the caller's process, without a sandbox and time limits. Only the fuzzer needs it.
@@ -146,14 +144,9 @@ impl EdgeServer {
         if duty != ProxyDuty::Never {
             address = Box::pin(proxy_header::read_client(&mut stream, address, sender.is_some())).await?;
         }
-        let OpenStream { mut stream, host, has_chosen_http2 } =
-            Box::pin(self.handshake(LingeringStream::new(stream), role)).await?;
+        let OpenStream { stream, host } = Box::pin(self.handshake(LingeringStream::new(stream), role)).await?;
         let client = (role != PortRole::Peer).then(|| ClientSocket::new(address, sender, role == PortRole::Https));
         let connection = Arc::new(ServedConnection { server: self, activity, client, host, tunnel: Mutex::default() });
-        if has_chosen_http2 {
-            let own = Arc::clone(&connection);
-            stream = Box::new(ResetWatcher::new(stream, move || own.log_unreadable(EdgeRefusal::Unreadable)));
-        }
         Box::pin(connection.speak_http(stream)).await;
         let (near, far, _visit) = connection.tunnel.lock().take()?;
         let _open = OpenRequest::new(&connection.activity);
@@ -164,9 +157,7 @@ impl EdgeServer {
 
     async fn handshake(&self, stream: LingeringStream, role: PortRole) -> Option<OpenStream> {
         let config = match role {
-            PortRole::Http => {
-                return Some(OpenStream { stream: Box::new(stream), host: String::new(), has_chosen_http2: false });
-            }
+            PortRole::Http => return Some(OpenStream { stream: Box::new(stream), host: String::new() }),
             PortRole::Https => Arc::clone(&self.tls),
             PortRole::Peer => self.sites.upstreams.peer_server_config()?,
         };
@@ -176,8 +167,7 @@ impl EdgeServer {
             return None;
         }
         let host = session.server_name().map(canonical_host).unwrap_or_default();
-        let has_chosen_http2 = session.alpn_protocol() == Some(b"h2");
-        Some(OpenStream { stream: Box::new(stream), host, has_chosen_http2 })
+        Some(OpenStream { stream: Box::new(stream), host })
     }
 }
 

@@ -13,7 +13,6 @@ mod connection;
 mod linger;
 mod proxy_header;
 mod registry;
-mod resets;
 
 pub(crate) use connection::EdgeServer;
 pub use connection::serve_in_process;

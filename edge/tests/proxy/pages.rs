@@ -2,10 +2,9 @@
 
 use http::Request;
 use skep_edge::{ChallengeAnswer, EdgePause, PING_PATH};
-use tokio::io::AsyncWriteExt;
 
 use crate::client::{collect, full, status};
-use crate::node::{HOST, SITE, TestNode, route};
+use crate::node::{HOST, TestNode, route};
 use crate::program::TestProgram;
 
 const BROWSER: [(&str, &str); 1] = [("accept", "text/html,application/xhtml+xml,*/*;q=0.8")];
@@ -75,14 +74,7 @@ async fn head_over_http2_gets_the_length_but_no_body() {
 async fn request_that_the_parser_refuses_is_logged_with_advice() {
     let node = TestNode::start(&[]).await;
     assert_eq!(status(&mut node.begin("GET /?a=\"", "").await).await, 400);
-    node.log(1).await;
-    let mut client = node.tls(HOST, &SITE).await.unwrap();
-    let request = b"\0\0\x13\x01\x05\0\0\0\x01\x82\x87\x04\x04/?a\"\x01\x09shop.test";
-    client.write_all(&[&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"[..], request].concat()).await.unwrap();
-    let log = node.log(2).await;
-    assert_eq!(
-        Vec::from_iter(log.iter().map(|it| (it.status, &*it.service, &*it.host))),
-        [(400, "", ""), (400, "web", HOST)]
-    );
+    let log = node.log(1).await;
+    assert_eq!(Vec::from_iter(log.iter().map(|it| (it.status, &*it.service, &*it.host))), [(400, "", "")]);
     assert!(log.iter().all(|it| it.error.as_ref().unwrap().contains("percent-encode")));
 }
