@@ -1,12 +1,14 @@
 //! Resolves image names to digests for gRPC clients, as the command line does for itself. With a
 //! digest, all tasks run the same content, and the nodes can copy a local image from each other.
+//!
+//! A request is encoded again only if a digest changes. Otherwise its bytes pass as they are, with the
+//! fields that this version does not know.
 
 use http::Request;
 use http_body_util::Full;
 use prost::Message;
 use skep_image::parse_reference;
 use skep_proto::client::{PinnedImages, pin_images};
-use skep_proto::derived::{DERIVED_OFFSET, field_content};
 use skep_proto::pb;
 use skep_proto::pb::local_client::LocalClient;
 use tonic::Status;
@@ -14,93 +16,85 @@ use tonic::body::Body;
 
 use super::caller::{CallerChannel, InnerServices};
 use super::replies::{encoded, first_message, map_messages, read_request};
+use super::resolved;
 use crate::gate::ResponseFuture;
 
 pub(super) const CREATE_SERVICE: &str = "/skep.v1.Control/CreateService";
 pub(super) const UPDATE_SERVICE: &str = "/skep.v1.Control/UpdateService";
 
-/// The field that all requests with specs have in common.
-#[derive(Message)]
-struct ZerosField {
-    #[prost(enumeration = "pb::Zeros", tag = "540")]
-    zeros: i32,
+/// The result of the lookups for one request.
+#[derive(Default)]
+struct PinnedRequest {
+    /// The new body, if the spec has changed.
+    body: Option<Body>,
+    /// A reply with only the warnings. Protobuf merges it with the reply that it is appended to.
+    warnings: Vec<u8>,
 }
-
-// Numbers of fields. Most requests need no lookup, and are passed on without decoding them.
-const SPEC_OF_CREATE: u32 = 1;
-const SPEC_OF_UPDATE: u32 = 3;
-const CONTAINER_OF_SPEC: [u32; 2] = [3, 1];
-const IMAGE: u32 = 1;
-const IMAGE_DIGEST: u32 = 16;
-const MOUNTS_AND_STEPS: [u32; 2] = [17, 180];
-const WARNINGS_OF_REPLY: u32 = 2;
 
 /// Passes a call of CreateService or UpdateService on. Pins its images first, if the spec needs that.
 pub(super) async fn call_with_digest(inner: InnerServices, request: Request<Body>) -> Result<ResponseFuture, Status> {
     let (mut head, body) = request.into_parts();
-    let body = read_request(body).await?;
-    let (message, is_new) = (first_message(&body).unwrap_or_default(), head.uri.path() == CREATE_SERVICE);
-    let images = match needs_digest(message, is_new) {
-        Some(true) => PinnedImages::All,
-        _ if has_unpinned_images(message, is_new) == Some(true) => PinnedImages::Others,
-        _ => return Ok(inner(Request::from_parts(head, Body::new(Full::new(body))))),
-    };
     head.headers.remove(http::header::CONTENT_LENGTH);
+    let sent = read_request(body).await?;
+    let message = first_message(&sent).unwrap_or_default();
     let channel = CallerChannel::new(inner.clone(), head.headers.clone());
-    let (body, warnings) = Box::pin(pinned(&channel, message, is_new, images)).await?;
-    Ok(map_messages(inner(Request::from_parts(head, body)), move |reply, out| {
-        out.extend(reply);
-        prost::encoding::string::encode_repeated(WARNINGS_OF_REPLY, &warnings, out);
-    }))
+    let PinnedRequest { body, warnings } = match head.uri.path() {
+        CREATE_SERVICE => Box::pin(pin_creation(&channel, message)).await?,
+        _ => Box::pin(pin_update(&channel, message)).await?,
+    };
+    let response = inner(Request::from_parts(head, body.unwrap_or_else(|| Body::new(Full::new(sent)))));
+    if warnings.is_empty() {
+        return Ok(response);
+    }
+    Ok(map_messages(response, move |reply, out| out.extend(reply.iter().chain(&warnings))))
 }
 
-/// Returns whether a mount or a pre-start step names an image without a digest.
-fn has_unpinned_images(request: &[u8], is_new: bool) -> Option<bool> {
-    let spec = field_content(request, &[if is_new { SPEC_OF_CREATE } else { SPEC_OF_UPDATE }])?;
-    let container = field_content(spec, &CONTAINER_OF_SPEC)?;
-    MOUNTS_AND_STEPS.iter().find_map(|number| field_content(container, &[*number]))?;
-    Some(!pb::ContainerSpec::decode(container).ok()?.unpinned_images_mut().is_empty())
+/// Pins the images of a new service. The leader answers a malformed request.
+async fn pin_creation(channel: &CallerChannel, message: &[u8]) -> Result<PinnedRequest, Status> {
+    let mut request = pb::CreateServiceRequest::decode(message).unwrap_or_default();
+    let zeros = request.zeros();
+    let Some(spec) = request.spec.as_deref_mut() else { return Ok(PinnedRequest::default()) };
+    let Some(images) = open_images(spec, &resolved::in_creation(message), zeros) else {
+        return Ok(PinnedRequest::default());
+    };
+    let before = spec.clone();
+    let warnings = pin(channel, spec, images, request.registry_login.as_ref()).await?;
+    let warnings = pb::CreateServiceReply { warnings, ..Default::default() }.encode_to_vec();
+    Ok(PinnedRequest { body: (*spec != before).then(|| encoded(&request)), warnings })
 }
 
-fn needs_digest(request: &[u8], is_new: bool) -> Option<bool> {
-    let spec = field_content(request, &[if is_new { SPEC_OF_CREATE } else { SPEC_OF_UPDATE }])?;
-    spec_needs_digest(spec, request)
+/// Does the same for an update.
+async fn pin_update(channel: &CallerChannel, message: &[u8]) -> Result<PinnedRequest, Status> {
+    let mut request = pb::UpdateServiceRequest::decode(message).unwrap_or_default();
+    let zeros = request.zeros();
+    let Some(spec) = request.spec.as_mut() else { return Ok(PinnedRequest::default()) };
+    let Some(images) = open_images(spec, &resolved::in_update(message), zeros) else {
+        return Ok(PinnedRequest::default());
+    };
+    if images == PinnedImages::Others && !has_other_images(channel, &request.r#ref, spec).await? {
+        return Ok(PinnedRequest::default());
+    }
+    let before = spec.clone();
+    let warnings = pin(channel, spec, images, request.registry_login.as_ref()).await?;
+    let warnings = pb::ServiceReply { warnings, ..Default::default() }.encode_to_vec();
+    Ok(PinnedRequest { body: (*spec != before).then(|| encoded(&request)), warnings })
+}
+
+/// Returns which images of a spec need a lookup.
+fn open_images(spec: &mut pb::ServiceSpec, resolved_image: &str, zeros: pb::Zeros) -> Option<PinnedImages> {
+    if needs_digest(spec, resolved_image, zeros) {
+        return Some(PinnedImages::All);
+    }
+    let has_unpinned_images = !spec.task.as_mut()?.container.as_mut()?.unpinned_images_mut().is_empty();
+    has_unpinned_images.then_some(PinnedImages::Others)
 }
 
 /// Returns whether the client has changed the image in a spec from a reply, or wants the defaults.
-pub(super) fn spec_needs_digest(spec: &[u8], request: &[u8]) -> Option<bool> {
-    let container = field_content(spec, &CONTAINER_OF_SPEC)?;
-    let text = |number| field_content(container, &[number]).filter(|text| !text.is_empty());
-    let wants_defaults = || match ZerosField::decode(request).map(|field| field.zeros()) {
-        Ok(pb::Zeros::Unspecified) => pb::ServiceSpec::decode(spec).is_ok_and(|spec| !spec.is_complete()),
-        zeros => zeros == Ok(pb::Zeros::Default),
-    };
-    let has_other_image = text(DERIVED_OFFSET + IMAGE).is_some_and(|resolved| Some(resolved) != text(IMAGE));
-    Some(has_other_image || (text(IMAGE_DIGEST).is_none() && wants_defaults()))
-}
-
-/// Returns the body of the request with new digests, and the warnings about them.
-async fn pinned(
-    channel: &CallerChannel,
-    message: &[u8],
-    is_new: bool,
-    images: PinnedImages,
-) -> Result<(Body, Vec<String>), Status> {
-    let malformed = |error: prost::DecodeError| Status::invalid_argument(error.to_string());
-    let mut warnings = Vec::new();
-    let body = if is_new {
-        let mut request = pb::CreateServiceRequest::decode(message).map_err(malformed)?;
-        warnings = pin(channel, request.spec.get_or_insert_default(), images, request.registry_login.as_ref()).await?;
-        encoded(&request)
-    } else {
-        let mut request = pb::UpdateServiceRequest::decode(message).map_err(malformed)?;
-        let spec = request.spec.get_or_insert_default();
-        if images == PinnedImages::All || has_other_images(channel, &request.r#ref, spec).await? {
-            warnings = pin(channel, spec, images, request.registry_login.as_ref()).await?;
-        }
-        encoded(&request)
-    };
-    Ok((body, warnings))
+pub(super) fn needs_digest(spec: &pb::ServiceSpec, resolved_image: &str, zeros: pb::Zeros) -> bool {
+    let Some(container) = container(spec) else { return false };
+    let has_other_image = !resolved_image.is_empty() && resolved_image != container.image;
+    let wants_defaults = zeros == pb::Zeros::Default || (zeros == pb::Zeros::Unspecified && !spec.is_complete());
+    has_other_image || (container.image_digest.is_empty() && wants_defaults)
 }
 
 /// Returns whether an update changes the images of mounts or steps. A new digest would replace the tasks.
@@ -145,4 +139,58 @@ pub(super) async fn resolve(
     lookup: pb::ResolveImageRequest,
 ) -> Result<pb::ResolveImageReply, Status> {
     Ok(LocalClient::new(channel.link()).resolve_image(lookup).await?.into_inner())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+    use parking_lot::Mutex;
+
+    use super::super::replies::empty_reply;
+    use super::super::resolved::tests::with_text;
+    use super::*;
+
+    /// The field 349 with the value 1, which a newer client may send.
+    const UNKNOWN_FIELD: [u8; 3] = [0xe8, 0x15, 1];
+
+    fn framed(message: &[u8]) -> Bytes {
+        [&[0][..], &u32::try_from(message.len()).unwrap().to_be_bytes(), message].concat().into()
+    }
+
+    /// Returns the number of lookups, and the body that the leader gets. Each lookup finds no digest.
+    async fn passed_on(path: &'static str, body: Bytes) -> (usize, Bytes) {
+        let calls = Arc::new(Mutex::new(Vec::new()));
+        let seen = Arc::clone(&calls);
+        let inner: InnerServices = Arc::new(move |request| {
+            seen.lock().push(request.into_body());
+            Box::pin(std::future::ready(Ok(empty_reply())))
+        });
+        let request = Request::post(path).body(Body::new(Full::new(body))).unwrap();
+        call_with_digest(inner, request).await.unwrap().await.unwrap();
+        let last = calls.lock().pop().unwrap();
+        let lookups = calls.lock().len();
+        (lookups, read_request(last).await.unwrap())
+    }
+
+    #[tokio::test]
+    async fn request_keeps_its_bytes_unless_a_digest_changes() {
+        for (path, name) in [(CREATE_SERVICE, "CreateServiceRequest"), (UPDATE_SERVICE, "UpdateServiceRequest")] {
+            let field = |field, text| with_text(name, &format!("spec.task.container.{field}"), text);
+            let unpinned = [field("image", "web:2"), UNKNOWN_FIELD.into()].concat();
+            let pinned = [unpinned.clone(), field("image_digest", "sha256:1")].concat();
+            let returned = |image| [pinned.clone(), field("resolved_image", image)].concat();
+            for (message, lookups, is_same) in [
+                (unpinned.clone(), 1, true),
+                (pinned.clone(), 0, true),
+                (returned("web:2"), 0, true),
+                (returned("web:1"), 1, false),
+                (vec![0xff], 0, true),
+            ] {
+                let (count, body) = passed_on(path, framed(&message)).await;
+                assert_eq!((count, body == framed(&message)), (lookups, is_same), "{path} {message:?}");
+            }
+        }
+    }
 }

@@ -6,14 +6,15 @@
 //!   the caller's node, and parsing a Compose file must not delay the leader.
 //!
 //! Files: [`compose`] deploys the files that [`project`] reads, [`wait`] waits for convergence, and
-//! [`images`] and [`stack_images`] resolve image names. [`replies`] adds the ids as text. [`standard`]
-//! has reflection and health.
+//! [`images`] and [`stack_images`] resolve image names, and [`resolved`] reads the names that a client
+//! has sent back. [`replies`] adds the ids as text. [`standard`] has reflection and health.
 
 mod caller;
 mod compose;
 mod images;
 mod project;
 mod replies;
+mod resolved;
 mod stack_images;
 mod standard;
 mod wait;

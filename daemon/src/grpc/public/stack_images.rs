@@ -7,28 +7,18 @@ use http::Request;
 use http_body_util::Full;
 use prost::Message;
 use skep_proto::client::{LOOKUPS_MAX, PinnedImages, pin_images};
-use skep_proto::derived::field_content;
 use skep_proto::pb;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::caller::{CallerChannel, InnerServices};
-use super::images::{container, credentials, registry, resolve, spec_needs_digest};
+use super::images::{container, credentials, needs_digest, registry, resolve};
 use super::replies::{encoded, first_message, map_messages, read_request};
+use super::resolved;
 use crate::gate::ResponseFuture;
 
 pub(super) const DEPLOY_STACK: &str = "/skep.v1.Control/DeployStack";
 pub(super) const GET_STACK_PLAN: &str = "/skep.v1.Control/GetStackPlan";
-
-/// The number of the field `spec`, in a request and in a service.
-const SPEC: u32 = 1;
-
-/// The services of a stack. Decoding them would drop their derived fields.
-#[derive(Message)]
-struct EncodedStack {
-    #[prost(bytes = "vec", repeated, tag = "2")]
-    services: Vec<Vec<u8>>,
-}
 
 /// A remark about an image, for the step of a service.
 struct ImageNotice {
@@ -54,10 +44,11 @@ fn specs(request: &pb::DeployStackRequest) -> Vec<&pb::ServiceSpec> {
 }
 
 /// Returns for each service of a request whether it needs a digest.
-fn open_services(request: &[u8]) -> Vec<bool> {
-    let stack = EncodedStack::decode(field_content(request, &[SPEC]).unwrap_or_default()).unwrap_or_default();
-    let is_open = |service: &Vec<u8>| spec_needs_digest(field_content(service, &[SPEC])?, request);
-    stack.services.iter().map(|service| is_open(service) == Some(true)).collect()
+fn open_services(request: &pb::DeployStackRequest, message: &[u8]) -> Vec<bool> {
+    let is_open = |(service, resolved_image): (&pb::StackService, String)| {
+        service.spec.as_ref().is_some_and(|spec| needs_digest(spec, &resolved_image, request.zeros()))
+    };
+    request.spec.iter().flat_map(|stack| &stack.services).zip(resolved::in_deploy(message)).map(is_open).collect()
 }
 
 /// Returns the body for the leader, which also answers a malformed request.
@@ -67,7 +58,7 @@ async fn pinned(channel: &CallerChannel, body: Body, is_plan: bool) -> Result<(B
     let Ok(mut request) = pb::DeployStackRequest::decode(message) else {
         return Ok((Body::new(Full::new(body)), Vec::new()));
     };
-    let is_open = open_services(message);
+    let is_open = open_services(&request, message);
     let is_hand_written = is_open.contains(&true);
     if is_plan || is_hand_written {
         confirm_digests(channel, &request).await;
@@ -75,8 +66,10 @@ async fn pinned(channel: &CallerChannel, body: Body, is_plan: bool) -> Result<(B
     if !is_hand_written {
         return Ok((Body::new(Full::new(body)), Vec::new()));
     }
+    let before = request.spec.clone();
     let notices = pin(channel, &mut request, is_open, is_plan).await?;
-    Ok((encoded(&request), notices))
+    // Encoding drops the fields that this version does not know.
+    Ok((if request.spec == before { Body::new(Full::new(body)) } else { encoded(&request) }, notices))
 }
 
 /// Lets a token name the digests of public images that other stacks have copied. A registry is asked
