@@ -60,7 +60,7 @@ mod work_queue;
 
 pub use drain::PLACEMENT_TIME_MAX;
 #[cfg(test)]
-pub(crate) use plan::plan_as_leader;
+pub(crate) use plan::{LeaderMemory, plan_as_leader};
 pub use plan::{CHANGES_MAX, PROPOSED_MAX, REASONS_MAX, TaskPlan, plan};
 pub use planner::{PlannedService, Planner, PlanningRound, RETRY_AFTER, TransactionBatch};
 pub use reaper::{ORPHANED_AFTER, plan_nodes};

@@ -37,29 +37,40 @@ pub struct TaskPlan {
     pub reasons: Vec<String>,
 }
 
+/// The facts that only the leader knows, because the state does not contain them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LeaderMemory<'a> {
+    /// The time when this manager became the leader.
+    pub(crate) led_since: Moment,
+    /// The last time at which this leader saw a node become available for tasks, or zero.
+    pub(crate) node_arrived_at: Moment,
+    /// With findings, an update with routes also waits for its requests.
+    pub(crate) findings: Option<&'a Findings>,
+}
+
 /// Plans which tasks of a service to create, stop and delete. The plan is empty if the service does
 /// not exist, is asleep, or waits for other services of its stack. `led_since` is the time when
 /// this manager became the leader.
 #[must_use]
 pub fn plan(state: &State, service: ServiceId, (now, led_since): (Moment, Moment), seed: Seed) -> TaskPlan {
-    plan_as_leader(state, service, (now, led_since), (Moment(0), None), seed)
+    let leader = LeaderMemory { led_since, node_arrived_at: Moment(0), findings: None };
+    plan_as_leader(state, service, now, leader, seed)
 }
 
-/// Does the same as [`plan`], for a leader that saw a node become available at `node_arrived_at`.
-/// With `findings`, an update with routes also waits for its requests.
+/// Does the same as [`plan`], with all that the leader knows.
 pub(crate) fn plan_as_leader(
     state: &State,
     service: ServiceId,
-    (now, led_since): (Moment, Moment),
-    (node_arrived_at, findings): (Moment, Option<&Findings>),
+    now: Moment,
+    leader: LeaderMemory<'_>,
     seed: Seed,
 ) -> TaskPlan {
     let service =
         state.service(service).filter(|service| !state.is_held_by_stack(service) && !state.is_asleep(service));
     let Some(service) = service else { return TaskPlan::default() };
-    let mut view = PlannerView::new(state, service, now, led_since);
-    view.node_arrived_at = node_arrived_at;
-    view.gate = findings.map(|findings| state.service_gate(service, findings)).unwrap_or_default();
+    let mut view = PlannerView::new(state, service, now, leader.led_since);
+    view.node_arrived_at = leader.node_arrived_at;
+    view.gate = leader.findings.map(|findings| state.service_gate(service, findings)).unwrap_or_default();
     let mut draft = PlanDraft::new(now, seed);
     if service.removing {
         reaper::remove_service(&view, &mut draft);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use skep_proto::model::{Moment, NodeId, Seed, ServiceId};
 
-use super::plan::{PROPOSED_MAX, TaskPlan, plan_as_leader};
+use super::plan::{LeaderMemory, PROPOSED_MAX, TaskPlan, plan_as_leader};
 use super::reaper::plan_nodes;
 use super::view::CLOCK_TOLERANCE;
 use super::work_queue::WorkQueue;
@@ -150,8 +150,12 @@ impl Planner {
         round: &mut PlanningRound,
     ) -> Option<PlannedService> {
         let service = if round.changes < PROPOSED_MAX { self.queue.pop() } else { None }?;
-        let times = (now, self.led_since.unwrap_or(now));
-        let mut plan = plan_as_leader(state, service, times, (self.node_arrived_at, self.findings.as_ref()), seed);
+        let leader = LeaderMemory {
+            led_since: self.led_since.unwrap_or(now),
+            node_arrived_at: self.node_arrived_at,
+            findings: self.findings.as_ref(),
+        };
+        let mut plan = plan_as_leader(state, service, now, leader, seed);
         if let Some(at) = plan.wake_at {
             self.queue.schedule(service, at);
         }

@@ -54,8 +54,10 @@ impl World {
             for id in self.state.services().map(|service| service.id).collect::<Vec<_>>() {
                 let seed = self.seed();
                 let found = findings(self);
-                let times = (self.now, self.led_since);
-                let plan = orchestrator::plan_as_leader(&self.state, id, times, (self.led_since, Some(&found)), seed);
+                let led_since = self.led_since;
+                let leader =
+                    orchestrator::LeaderMemory { led_since, node_arrived_at: led_since, findings: Some(&found) };
+                let plan = orchestrator::plan_as_leader(&self.state, id, self.now, leader, seed);
                 self.commit(&plan.transactions);
             }
             self.place();
