@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use skep_proto::model::stop::{LONG_GRACE, LONG_GRACE_LABEL};
 use skep_proto::model::{NodeId, PortConfig, ServiceId, TaskId, TaskSpec};
+use skep_proto::pb::TaskErrorCause;
 
 /// The data that is shared by all tasks with the same service and spec version. The data is stored
 /// only once.
@@ -149,6 +150,20 @@ pub struct Fault {
 
 /// The beginning of the reason if a task must not start on the data that the node has.
 pub(crate) const DATA_REFUSED: &str = "the data check failed";
+
+/// The beginning of the reason if the node lacks the data that a service has had there.
+pub(crate) const DATA_MISSING: &str = "the data check failed: service";
+
+/// Returns the cause of a task's error for the managers. Errors reach the agent as text, also from the runtime's files.
+pub(crate) fn cause_of(error: &str) -> TaskErrorCause {
+    if skep_proto::model::stop::is_kill_reason(error) {
+        TaskErrorCause::KilledAtStop
+    } else if error.starts_with(DATA_MISSING) {
+        TaskErrorCause::DataMissing
+    } else {
+        TaskErrorCause::Unspecified
+    }
+}
 
 impl Fault {
     /// Returns whether the node has refused the task's data, so that no program of the task has run.

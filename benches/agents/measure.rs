@@ -268,7 +268,7 @@ fn running_globally(state: &State) -> usize {
 }
 
 fn saved(state: &State) -> usize {
-    state.volume_backups().filter(|record| record.repositories.iter().any(|status| status.saved_at > 0)).count()
+    state.volume_backups().filter(|record| record.repositories.iter().any(|status| status.has_snapshot())).count()
 }
 
 fn count(number: usize) -> f64 {

@@ -249,8 +249,8 @@ async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<()> {
 
 fn row(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> Row {
     let statuses = volumes.iter().filter_map(|it| Some((&it.volume, it.status(&target.name)?)));
-    let wanted: Vec<_> = statuses.filter(|(_, status)| status.wanted_since > 0).collect();
-    let is_current = |it: &pb::RepositoryStatus| it.saved_at > 0 && it.error.is_empty() && it.overdue_at > now().0;
+    let wanted: Vec<_> = statuses.filter(|(_, status)| status.is_wanted()).collect();
+    let is_current = |it: &pb::RepositoryStatus| it.has_snapshot() && it.error.is_empty() && it.overdue_at > now().0;
     let saved = wanted.iter().filter(|(_, status)| is_current(status)).count();
     let state = target.state.clone().unwrap_or_default();
     let mut errors = wanted.iter().flat_map(|(volume, it)| [(volume, &it.error), (volume, &it.check_error)]);

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_proto::model::UpdateConfig;
-use skep_proto::model::data_mark::is_wait_for_data;
 use skep_proto::pb;
 use skep_proto::verdict::service::reasons;
 use skep_proto::verdict::stack::pending_route;
@@ -94,7 +93,7 @@ pub(crate) fn warning(progress: &pb::ServiceProgress, target: &ConvergenceTarget
 
 /// Returns a warning if some tasks run, and all others wait for their data.
 pub(crate) fn data_warning(progress: &pb::ServiceProgress, target: &ConvergenceTarget) -> Option<String> {
-    let waiting = progress.slots.iter().filter(|slot| is_wait_for_data(&slot.error)).count();
+    let waiting = progress.slots.iter().filter(|slot| slot.data_wait.is_some()).count();
     let missing = progress.desired.saturating_sub(progress.running + progress.done);
     (waiting > 0 && progress.running > 0 && u32::try_from(waiting) == Ok(missing)).then(|| {
         format!(

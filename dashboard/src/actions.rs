@@ -1,6 +1,5 @@
 //! The changes that a user can make. Each one has a form that asks first and shows the command.
 
-use skep_proto::model::data::source_text;
 use std::time::Duration;
 
 use axum::extract::Path;
@@ -8,7 +7,6 @@ use axum::http::StatusCode;
 use axum::{Extension, Form};
 use maud::{Html, html};
 use serde::Deserialize;
-use skep_proto::model::data_mark::is_wait_for_data;
 use skep_proto::model::{Moment, ServiceSpec};
 use skep_proto::pb::followers_client::FollowersClient;
 use skep_proto::pb::{self, ApiRole, Availability, DataChoice, FollowerAction, SpecOutcome, UpdateAction};
@@ -270,10 +268,11 @@ async fn follower_fields(view: &ClusterView<'_>, action: PageAction, name: &str)
 /// Lets the user choose a node, and a replica if several wait. An option has its flag for the command.
 async fn data_choices(view: &ClusterView<'_>, service: &str, needs_copy: bool) -> Result<Html, Status> {
     let (mut nodes, progress) = tokio::try_join!(view.nodes(), view.progress(service))?;
-    let is_awaited = |source: &String| progress.slots.iter().any(|it| it.error.contains(&source_text(source)));
+    let waits = || progress.slots.iter().filter_map(|slot| slot.data_wait.as_ref());
+    let is_awaited = |source: &String| waits().any(|wait| wait.source.is_empty() || wait.source == *source);
     let has_copy = |data: &pb::NodeData| data.marks.iter().flat_map(|it| it.sources.keys()).any(is_awaited);
     nodes.retain(|node| !needs_copy || node.description.data.as_ref().is_some_and(has_copy));
-    let waiting = progress.slots.iter().filter(|it| it.slot > 0 && is_wait_for_data(&it.error));
+    let waiting = progress.slots.iter().filter(|it| it.slot > 0 && it.data_wait.is_some());
     let slots: Vec<u32> = waiting.map(|it| it.slot).collect();
     Ok(html! {
         label { "Node" select name="node" {

@@ -3,7 +3,6 @@
 use std::fmt::Debug;
 
 pub(crate) use skep_api::json::id_text;
-use skep_proto::model::NODE_LEFT;
 use skep_proto::model::stack::stack_of;
 use skep_proto::pb::service_spec::Mode;
 use skep_proto::pb::{self, Availability, NodeState, RunState, StackState, TaskState, UpdateState};
@@ -296,7 +295,7 @@ impl NodeSummary {
 
     pub(crate) fn state(&self) -> Badge {
         match (self.status.state(), self.spec.availability()) {
-            (NodeState::Down, _) if self.status.message == NODE_LEFT => Badge(Tone::Idle, "Left"),
+            (NodeState::Down, _) if self.status.down_cause() == pb::DownCause::Left => Badge(Tone::Idle, "Left"),
             (NodeState::Down, _) => Badge(Tone::Bad, "Down"),
             (NodeState::Unknown | NodeState::Disconnected, _) => Badge(Tone::Warning, "Disconnected"),
             _ if !self.description.trouble.is_empty() => Badge(Tone::Bad, "Takes no tasks"),

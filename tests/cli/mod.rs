@@ -127,7 +127,8 @@ fn update_is_retried_after_a_conflict() {
 #[test]
 fn ways_out_wait_for_the_tasks_that_have_data() {
     let error = "waits for volume data-2; see `skep service start-empty db`".to_owned();
-    let waiting = pb::SlotProgress { slot: 2, state: pb::TaskState::Pending.into(), error, ..Default::default() };
+    let (pending, data_wait) = (pb::TaskState::Pending.into(), Some(pb::DataWait::default()));
+    let waiting = pb::SlotProgress { slot: 2, state: pending, error, data_wait, ..Default::default() };
     let slots = [running(1).slots, vec![waiting]].concat();
     let partly = pb::ServiceProgress { desired: 2, converged: false, slots, ..running(1) };
     for (line, progress, code, out, err) in [

@@ -130,6 +130,7 @@ impl TaskMachine {
         let mut status = TaskStatus::new(self.state, self.since, "");
         if !self.error.is_empty() {
             status.error = self.error.clone();
+            status.cause = crate::order::cause_of(&self.error);
         }
         status.exit_code = self.exit_code;
         if let Some(run) = &self.run {

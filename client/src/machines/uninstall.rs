@@ -147,7 +147,7 @@ impl Uninstallation<'_> {
         if let Some(node) = node.as_ref().filter(|_| info.as_ref().is_some_and(|info| !info.node_id.is_empty())) {
             let nodes = &self.swarm().await?.nodes;
             let is_stuck = |volume: &pb::VolumeBackup, status: &pb::RepositoryStatus| {
-                let is_lost = volume.protected_since > 0 && !nodes.iter().any(|it| it.is_up && it.id == volume.node);
+                let is_lost = volume.is_protected() && !nodes.iter().any(|it| it.is_up && it.id == volume.node);
                 let is_stuck = if status.target == NODES { is_lost } else { !can_pass_on(nodes, node, volume, status) };
                 status.holder == node.id && is_stuck
             };
@@ -271,5 +271,5 @@ fn can_pass_on(
     volume: &pb::VolumeBackup,
     status: &pb::RepositoryStatus,
 ) -> bool {
-    status.wanted_since > 0 && nodes.iter().any(|it| it.is_up && it.id != holder.id && it.id != volume.node)
+    status.is_wanted() && nodes.iter().any(|it| it.is_up && it.id != holder.id && it.id != volume.node)
 }

@@ -61,7 +61,7 @@ pub(super) async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<(
     };
     let is_present = |it: &pb::VolumeBackup| !it.is_replaced || it.lost_copy.is_some();
     let mut backups: Vec<_> = backups.iter().filter(|it| !it.repositories.is_empty() && is_present(it)).collect();
-    backups.sort_by_key(|it| (it.protected_since > 0, it.saved_at()));
+    backups.sort_by_key(|it| (it.is_protected(), it.saved_at()));
     let backups: BTreeMap<_, _> = backups.into_iter().map(|it| ((&it.volume, &it.node), it)).collect();
     let columns = if backups.is_empty() { &COLUMNS[..5] } else { &COLUMNS };
     let rows = wanted.map(|it| row(it, backups.get(&(&it.name, &it.node)).copied())).collect();
@@ -97,7 +97,7 @@ pub(super) async fn restore(daemon: &Daemon, node: Option<&str>, volume: String)
 }
 
 fn last_snapshot(backup: &pb::VolumeBackup) -> String {
-    let fails = |it: &pb::RepositoryStatus| it.wanted_since > 0 && !(it.error.is_empty() && it.check_error.is_empty());
+    let fails = |it: &pb::RepositoryStatus| it.is_wanted() && !(it.error.is_empty() && it.check_error.is_empty());
     let remark = match backup.protected_since {
         0 => " (no further ones)",
         _ if backup.repositories.iter().any(fails) => " (failing)",

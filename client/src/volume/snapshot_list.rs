@@ -100,7 +100,7 @@ pub(super) async fn list(
     for snapshot in &found.snapshots {
         let before = last.insert((&snapshot.backup, &snapshot.target), snapshot);
         if is_wanted(snapshot) {
-            rows.push(row(snapshot, before, records.get(&snapshot.backup).is_some_and(|it| it.protected_since > 0)));
+            rows.push(row(snapshot, before, records.get(&snapshot.backup).is_some_and(|it| it.is_protected())));
         }
     }
     flags.show_whole(&Listing { columns: &COLUMNS, rows, id_field: "ID" })?;

@@ -41,7 +41,7 @@ pub(super) fn has_finished<T>(checked: &RepoResult<T>) -> bool {
 /// and nothing could end that problem.
 fn is_given_up(status: Option<&pb::RepositoryStatus>, checked: &RepoResult<CheckSummary>) -> bool {
     let is_gone = checked.as_ref().map_or_else(|it| it.kind() == RepoErrorKind::NotFound, |it| it.snapshots == 0);
-    is_gone && status.is_some_and(|it| it.wanted_since == 0)
+    is_gone && status.is_some_and(|it| !it.is_wanted())
 }
 
 /// Returns whether a list lacks a snapshot that must exist. A prune must not trust such a list.

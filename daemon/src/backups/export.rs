@@ -24,7 +24,7 @@ impl Targets {
         let repository = self.repository(target, volume).await?;
         let listed = repository.snapshots().await;
         // The text of a check says more, and a user may delete the folder of a removed volume.
-        if let Some(status) = volume.status(&target.name).filter(|it| it.wanted_since > 0 && it.check_error.is_empty())
+        if let Some(status) = volume.status(&target.name).filter(|it| it.is_wanted() && it.check_error.is_empty())
             && let Some(damage) = damage_in_list(status, &listed).or_else(|| Some(repository.damage()?.to_string()))
         {
             self.note_damage(volume, target, damage);

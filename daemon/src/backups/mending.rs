@@ -54,7 +54,7 @@ impl KnownDamage {
 fn has_vanished(status: &pb::RepositoryStatus, listed: &RepoResult<SnapshotList>) -> bool {
     let is_as_new =
         |it: &SnapshotInfo| it.id.to_string() == status.snapshot || describe(it).created_at > status.saved_at;
-    status.saved_at > 0
+    status.has_snapshot()
         && match listed {
             Ok(list) => {
                 !list.snapshots.iter().any(is_as_new)

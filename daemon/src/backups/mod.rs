@@ -43,6 +43,11 @@ fn refused(reason: impl Into<String>) -> RepoError {
     RepoError::new(RepoErrorKind::Refused, reason)
 }
 
+/// Returns the cause of an error, if a decision of the leader depends on it.
+pub(crate) fn failure_of(error: &RepoError) -> Option<skep_proto::pb::BackupFailure> {
+    (error.kind() == RepoErrorKind::HolderFull).then_some(skep_proto::pb::BackupFailure::HolderFull)
+}
+
 /// Converts an error of this machine whose text completes "failed to".
 fn local(error: impl std::error::Error + 'static) -> RepoError {
     RepoError::new(RepoErrorKind::Local, format!("failed to {}", chain(&error)))

@@ -32,7 +32,7 @@ impl BackupWorker {
         let mut outside = Vec::new();
         for (place, repository) in wanted.repositories.iter_mut().filter(|it| it.error.is_empty()).zip(repositories) {
             // The search looks at every file. A user who waits does not pay for it again.
-            let is_due = is_scheduled || place.status.as_ref().is_none_or(|status| status.saved_at == 0);
+            let is_due = is_scheduled || place.status.as_ref().is_none_or(|status| !status.has_snapshot());
             let is_nodes = place.target.as_ref().is_some_and(pb::BackupTarget::is_nodes);
             if is_due && !is_nodes && matches!(repository.is_stored_in(&volume.path).await, Ok(true)) {
                 place.holds_target = true;

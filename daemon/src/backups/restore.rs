@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use skep_backup::Meter;
 use skep_engine::container::{ContainerState, Containers};
-use skep_proto::model::backup::NOTHING_REPLACED;
 use skep_proto::pb;
 
 use super::install::{Installation, RestoredCopy, install};
@@ -84,8 +83,10 @@ impl BackupWorker {
                 }
                 Some(loss) => {
                     let name = blocking(move || copy.set_aside()).await?;
-                    let place = format!("{name} on node {node}");
-                    return Err(refused(format!("{NOTHING_REPLACED} {place}; {loss}")));
+                    job.set_failure(pb::BackupFailure::DamagedSnapshot);
+                    return Err(refused(format!(
+                        "nothing was replaced, and the intact files are in {name} on node {node}; {loss}"
+                    )));
                 }
             }
         }

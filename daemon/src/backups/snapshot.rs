@@ -84,6 +84,11 @@ async fn copied_file(file: PathBuf, folder: PathBuf, pause: &WriterPause) -> Rep
     pause.thaw().await.and(copied).map(|folder| CaptureSource::Directory(folder.into()))
 }
 
+fn note_error(place: &mut pb::JobRepository, error: &RepoError) {
+    place.error = error.to_string();
+    place.set_failure(super::failure_of(error).unwrap_or_default());
+}
+
 fn with_remedy(error: RepoError) -> RepoError {
     let remedy = match error.kind() {
         RepoErrorKind::PauseExpired | RepoErrorKind::PauseTooLong(_) => "raise max_pause",
@@ -140,7 +145,7 @@ async fn record(job: &mut pb::BackupJob, report: CaptureReport, repositories: &[
                 let has_tried = keep.union(Retention::ALL) != keep;
                 place.findings.get_or_insert_default().expiry_error = has_tried.then(|| error_text(&expired));
             }
-            Err(error) => place.error = error.to_string(),
+            Err(error) => note_error(place, &error),
         }
     }
 }
@@ -179,14 +184,17 @@ impl BackupWorker {
         }
         let opened = join_all(opening).await;
         for (place, result) in job.volumes.iter_mut().flat_map(|it| &mut it.repositories).zip(opened.iter().flatten()) {
-            place.error = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
+            match result {
+                Ok(_) => place.error.clear(),
+                Err(error) => note_error(place, error),
+            }
         }
         opened.into_iter().map(|results| results.into_iter().flatten().collect()).collect()
     }
 
     /// Takes one snapshot of all volumes of a job.
     pub(super) async fn snapshot(&self, job: &mut pb::BackupJob, meter: &Meter) -> RepoResult<()> {
-        if job.cause() == pb::SnapshotCause::Job && job.awaited_until == 0 {
+        if job.cause() == pb::SnapshotCause::Job && job.deadline().is_none() {
             return Err(refused("the daemon was restarted during the upload, and the job may have changed the files"));
         }
         refuse_large_files(job);

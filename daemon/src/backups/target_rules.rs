@@ -43,7 +43,7 @@ pub(super) fn listed(
     list: &RepoResult<SnapshotList>,
 ) -> pb::VolumeSnapshots {
     let mut found = pb::VolumeSnapshots::default();
-    let has_saved = volume.status(&target.name).is_some_and(|status| status.saved_at > 0);
+    let has_saved = volume.status(&target.name).is_some_and(|status| status.has_snapshot());
     let place = format!("volume {} in target {}", volume.volume, target.name);
     match list {
         Ok(list) => {

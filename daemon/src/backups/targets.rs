@@ -161,12 +161,12 @@ impl TargetAccess for Targets {
     }
 
     async fn list(&self, target: &pb::BackupTarget, volume: &pb::VolumeBackup) -> pb::VolumeSnapshots {
-        if target.is_nodes() && volume.status(&target.name).is_none_or(|status| status.saved_at == 0) {
+        if target.is_nodes() && volume.status(&target.name).is_none_or(|status| !status.has_snapshot()) {
             return pb::VolumeSnapshots::default();
         }
         let list = self.snapshots(target, volume).await;
         let mut found = listed(target, volume, &list);
-        if volume.protected_since == 0 && !found.snapshots.is_empty() {
+        if !volume.is_protected() && !found.snapshots.is_empty() {
             let bytes = async { self.repository(target, volume).await?.stored_bytes().await }.await.unwrap_or(0);
             found.snapshots.iter_mut().for_each(|it| it.stored_bytes = bytes);
         }

@@ -122,7 +122,10 @@ impl BackupWorker {
             // An installation has no time limit, and reports its obstacles itself.
             stalled = self.report_progress(&report, &meter), if step != JobStep::Install => Err(stalled),
         };
-        job.error = result.err().map(|error| error.to_string()).unwrap_or_default();
+        job.error = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
+        if let Some(failure) = result.err().as_ref().and_then(super::failure_of) {
+            job.set_failure(failure);
+        }
         for volume in &job.volumes {
             for error in volume.repositories.iter().map(|it| &it.error).chain([&job.error]).filter(|it| !it.is_empty())
             {

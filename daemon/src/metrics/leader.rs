@@ -73,7 +73,7 @@ impl LeaderMetrics {
     fn write_volumes(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
         let mut wanted = Vec::new();
         for it in &self.volumes {
-            for status in it.repositories.iter().filter(|status| status.wanted_since > 0) {
+            for status in it.repositories.iter().filter(|status| status.is_wanted()) {
                 let labels = [
                     ("volume", &it.volume),
                     ("stack", &it.stack),

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, ensure};
 use skep_backup::{
     CaptureRequest, CaptureSource, CaptureVolume, CheckOptions, ContentId, Meter, NamedFile, RepoError, RepoErrorKind,
     Repository, capture,
@@ -33,8 +33,10 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Time between two copies at least, unless a snapshot of a volume needs one.
 const SPACING_MIN: Duration = Duration::from_secs(5);
 
-/// An error with this beginning makes the next copy check the target again.
-pub(super) const CHECK_FAILED: &str = "it has accepted the newest state, but the daily check has failed: ";
+/// This error makes the next copy check the target again.
+#[derive(Debug, thiserror::Error)]
+#[error("it has accepted the newest state, but the daily check has failed: {0}")]
+pub(super) struct CheckFailed(pub(super) String);
 
 /// Runs one loop for each active target while this node leads, so that a slow target delays no other.
 pub(crate) async fn run(local: Arc<LocalService>) {
@@ -69,6 +71,13 @@ struct StateSaver {
     writer: String,
 }
 
+fn failure_of(error: &anyhow::Error) -> pb::BackupFailure {
+    if error.is::<CheckFailed>() {
+        return pb::BackupFailure::Check;
+    }
+    error.chain().find_map(|cause| crate::backups::failure_of(cause.downcast_ref()?)).unwrap_or_default()
+}
+
 impl StateSaver {
     fn target(&self) -> Option<pb::BackupTarget> {
         self.store.read().backup_target(&self.name).filter(|it| it.writer == self.writer).cloned()
@@ -84,11 +93,13 @@ impl StateSaver {
             let fingerprint = self.store.read().backup_fingerprint();
             if let Err(error) = self.save(&target, &mut copy, misses).await {
                 copy.error = format!("{error:#}");
+                copy.set_failure(failure_of(&error));
                 copy.failing_since = if copy.failing_since == 0 { now().0 } else { copy.failing_since };
                 failures += 1;
                 tracing::warn!(name = self.name, error = copy.error, "a backup target lacks the state of the swarm");
             } else {
                 copy.error.clear();
+                copy.set_failure(pb::BackupFailure::Unspecified);
                 copy.failing_since = 0;
                 failures = 0;
             }
@@ -223,14 +234,14 @@ async fn tidy(repository: &Repository, newest: ContentId, copy: &mut pb::StateCo
     if let Some((part, parts)) = depth {
         let checked = repository.check(CheckOptions { part, parts, record_damage: true }, &Meter::default()).await;
         let pruned = repository.prune(&[newest], Duration::from_millis(DAY_MS), &Meter::default()).await;
-        checked.and(pruned).map_err(|error| anyhow!("{CHECK_FAILED}{error}"))?;
+        checked.and(pruned).map_err(|error| CheckFailed(error.to_string()))?;
     }
     Ok(())
 }
 
 /// Returns the part of the data that is read back after a copy, and the number of parts.
 fn check_depth(copy: &pb::StateCopy, daily_parts: u32) -> Option<(u32, u32)> {
-    let has_failed = copy.error.starts_with(CHECK_FAILED);
+    let has_failed = copy.failure() == pb::BackupFailure::Check;
     if copy.checked_at == 0 {
         // The restore of this swarm has met damage.
         has_failed.then_some((0, 1))
@@ -248,15 +259,17 @@ mod tests {
 
     #[test]
     fn each_copy_after_a_failed_check_is_checked() {
-        for (checked_at, error, expected) in [
-            (0, "", None),
-            (0, CHECK_FAILED, Some((0, 1))),
-            (DAY_MS, "", Some((3, 90))),
-            (3 * DAY_MS, "full", None),
-            (3 * DAY_MS, CHECK_FAILED, Some((0, u32::MAX))),
+        use pb::BackupFailure::{Check, HolderFull, Unspecified};
+        for (checked_at, failure, expected) in [
+            (0, Unspecified, None),
+            (0, Check, Some((0, 1))),
+            (DAY_MS, Unspecified, Some((3, 90))),
+            (3 * DAY_MS, HolderFull, None),
+            (3 * DAY_MS, Check, Some((0, u32::MAX))),
         ] {
-            let copy = pb::StateCopy { saved_at: 3 * DAY_MS, checked_at, error: error.into(), ..Default::default() };
-            assert_eq!(check_depth(&copy, 90), expected, "{checked_at} {error}");
+            let copy =
+                pb::StateCopy { saved_at: 3 * DAY_MS, checked_at, failure: failure.into(), ..Default::default() };
+            assert_eq!(check_depth(&copy, 90), expected, "{checked_at} {failure:?}");
         }
     }
 }

@@ -12,7 +12,7 @@ use skep_proto::pb::restore_swarm_event::Event;
 
 use super::archive::{position, saved_at};
 use super::remembering::remembering;
-use super::save::CHECK_FAILED;
+use super::save::CheckFailed;
 use super::source::{SavedSwarm, images};
 use super::{RestoreEvents, ago};
 use crate::backups::{direct_storage, repository_key};
@@ -62,7 +62,9 @@ impl SavedSwarm {
         if let Some((mut target, damage)) = own.zip(sources.0[0].damage()) {
             let notice = format!("WARNING: target {} has damaged images or states: {damage}.", target.name);
             events.send(Event::Notice(notice)).await;
-            target.state.get_or_insert_default().error = format!("{CHECK_FAILED}{damage}");
+            let copy = target.state.get_or_insert_default();
+            copy.error = CheckFailed(damage.to_string()).to_string();
+            copy.set_failure(pb::BackupFailure::Check);
             state.set_backup_target(target);
         }
         Ok(gaps)

@@ -53,7 +53,7 @@ fn undated(name: &str) -> pb::VolumeSnapshot {
 
 /// Returns whether a volume has asked for no snapshots in a target.
 fn uses_only_others(volume: &pb::VolumeBackup, target: &str) -> bool {
-    volume.status(target).is_none_or(|status| status.wanted_since == 0)
+    volume.status(target).is_none_or(|status| !status.is_wanted())
 }
 
 impl VolumeRescue<'_> {

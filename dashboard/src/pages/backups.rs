@@ -41,7 +41,7 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
 
 /// Shows the age of the last snapshot of a volume. Shows nothing in a swarm without snapshots.
 pub(super) fn last_snapshot(volume: &pb::ClusterVolume, backups: &[pb::VolumeBackup]) -> Html {
-    let own = backups.iter().find(|it| it.protected_since > 0 && it.volume == volume.name && it.node == volume.node);
+    let own = backups.iter().find(|it| it.is_protected() && it.volume == volume.name && it.node == volume.node);
     match own {
         Some(backup) => html! { a href="/ui/backups" { (time_or_never(backup.saved_at().unwrap_or(0))) } },
         None => html! { @if !backups.is_empty() { small { "not scheduled" } } },
@@ -55,7 +55,7 @@ fn time_or_never(at_ms: u64) -> Html {
 fn target_row(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> [Html; 4] {
     let copy = target.state.clone().unwrap_or_default();
     let mut statuses = volumes.iter().filter_map(|volume| volume.status(&target.name));
-    let has_failures = statuses.any(|it| it.wanted_since > 0 && !(it.error.is_empty() && it.check_error.is_empty()));
+    let has_failures = statuses.any(|it| it.is_wanted() && !(it.error.is_empty() && it.check_error.is_empty()));
     let state = match copy.error.as_str() {
         _ if !target.is_active() => Badge(Tone::Warning, "Read-only"),
         "" if has_failures => Badge(Tone::Warning, "Has failures"),
@@ -68,7 +68,7 @@ fn target_row(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> [Html;
 fn state(status: &pb::RepositoryStatus) -> Badge {
     match status.saved_at {
         _ if !status.check_error.is_empty() => Badge(Tone::Bad, "Check failed"),
-        _ if status.wanted_since == 0 => Badge(Tone::Idle, "Not scheduled"),
+        _ if !status.is_wanted() => Badge(Tone::Idle, "Not scheduled"),
         _ if problems::is_overdue(status, now_ms()) => Badge(Tone::Bad, "Overdue"),
         _ if !status.error.is_empty() => Badge(Tone::Warning, "Failed"),
         0 => Badge(Tone::Busy, "Waiting"),
@@ -77,7 +77,7 @@ fn state(status: &pb::RepositoryStatus) -> Badge {
 }
 
 fn row(volume: &pb::VolumeBackup, status: &pb::RepositoryStatus) -> [Html; 8] {
-    let saved = Some(status).filter(|it| it.saved_at > 0);
+    let saved = Some(status).filter(|it| it.has_snapshot());
     [
         volume.volume.to_html(),
         volume.node_name.to_html(),

@@ -1,6 +1,6 @@
 //! The problems of snapshots and of their targets.
 
-use skep_proto::model::backup::{HOLDER_FULL, NODES};
+use skep_proto::model::backup::NODES;
 use skep_proto::model::data::source_text;
 use skep_proto::pb::{self, BackupTargetMode};
 
@@ -21,7 +21,7 @@ pub(super) fn of_target(target: &pb::BackupTarget, now: u64) -> Option<Finding> 
     let unsaved = problem("/state", format!("The state of the swarm is not saved in {name}"));
     // The automatic target gets the state with the first volume. Nobody must attend to its short failures.
     let is_failing = (1..now.saturating_sub(FIRST_COPY_MS)).contains(&state.failing_since);
-    let is_quiet = target.is_dormant() || !is_failing || state.error.contains(HOLDER_FULL);
+    let is_quiet = target.is_dormant() || !is_failing || state.failure() == pb::BackupFailure::HolderFull;
     if target.is_automatic() && is_quiet {
         return None;
     }
@@ -60,7 +60,7 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
     let command =
         |verb: &str| format!("remove the cause, and run `skep volume snapshot {verb} {}`", quote(&volume.volume));
     let page = format!("/ui/backups?q={}", encode(&volume.volume));
-    for status in volume.repositories.iter().filter(|status| status.wanted_since > 0) {
+    for status in volume.repositories.iter().filter(|status| status.is_wanted()) {
         let target = &status.target;
         let problem = |kind: &str, tone: Tone, title: String| {
             Finding::new(format!("{kind}/{}/{target}", volume.name), tone, title, page.clone())
@@ -70,7 +70,7 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
             _ if targets.iter().any(|it| it.name == *target && !it.is_active()) => continue,
             _ if is_overdue(status, now) => (Tone::Bad, format!("The snapshot of {subject} to {target} is overdue")),
             _ if status.error.is_empty() => continue,
-            _ if volume.saved_at().is_none() => {
+            _ if !volume.has_snapshot() => {
                 (Tone::Bad, format!("There is no copy of {subject}: its snapshot to {target} failed"))
             }
             _ if target == NODES && !is_lasting => continue,
@@ -93,7 +93,7 @@ pub(super) fn follows_from_outage(problem: &Finding) -> bool {
 }
 
 fn held_targets(volume: &pb::VolumeBackup) -> Vec<Finding> {
-    let held = volume.repositories.iter().filter(|status| status.holds_target && volume.protected_since > 0);
+    let held = volume.repositories.iter().filter(|status| status.holds_target && volume.is_protected());
     let reason = format!(
         "volume {} on {} holds its files, so the backups are lost with that node; this volume gets no snapshots there",
         volume.volume, volume.node_name
@@ -109,7 +109,7 @@ fn held_targets(volume: &pb::VolumeBackup) -> Vec<Finding> {
 }
 
 fn long_pause(volume: &pb::VolumeBackup, subject: &str, page: &str) -> Option<Finding> {
-    let newest = volume.repositories.iter().filter(|it| it.wanted_since > 0).max_by_key(|it| it.tried_at)?;
+    let newest = volume.repositories.iter().filter(|it| it.is_wanted()).max_by_key(|it| it.tried_at)?;
     let title = format!("The snapshots of {subject} interrupt its services");
     let reason = format!("the last pause took {}, because of many or busy files", duration(newest.pause_ms));
     let advice =

@@ -18,7 +18,7 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup) -> Vec<Finding> {
                 found.push(Finding::new(id, tone, title, page.clone()).because(reason, advice));
             }
         };
-        let is_wanted = status.wanted_since > 0;
+        let is_wanted = status.is_wanted();
         let step = if is_wanted {
             format!("{} stores the data again that the volume still has", command("create"))
         } else {

@@ -18,8 +18,7 @@ pub(super) fn offer_recovery(
     node: &NodeSummary,
     (volumes, notes): (&[pb::VolumeBackup], &[pb::RecoveryNote]),
 ) {
-    let is_saved =
-        |it: &&pb::VolumeBackup| it.protected_since > 0 && it.saved_at().is_some() && id_text(&it.node) == node.id;
+    let is_saved = |it: &&pb::VolumeBackup| it.is_protected() && it.has_snapshot() && id_text(&it.node) == node.id;
     let names: Vec<&str> = volumes.iter().filter(is_saved).map(|it| it.volume.as_str()).collect();
     let id = format!("node/{}", node.id);
     let Some(problem) =
@@ -57,14 +56,6 @@ pub(super) fn add_recoveries(found: &mut Vec<Finding>, notes: &[pb::RecoveryNote
             problem.tone = found.extract_if(.., is_waiting).map(|it| it.tone).fold(problem.tone, Tone::min);
         }
         found.push(problem);
-    }
-}
-
-/// Gives the services that wait for a paused node the command that ends the pause.
-pub(super) fn offer_activation(found: &mut [Finding], node: &NodeSummary) {
-    let (paused, name) = (format!(" {} is paused", node.name()), quote(node.name()));
-    for problem in found.iter_mut().filter(|it| it.reason.contains(&paused)) {
-        problem.advice = format!("run `skep node update --availability active {name}`");
     }
 }
 

@@ -114,7 +114,6 @@ pub(crate) async fn of_swarm(
     }
     let notes = view.recoveries().await;
     nodes.iter().for_each(|node| lost_data::offer_recovery(view, &mut found, node, (&volumes, &notes)));
-    nodes.iter().for_each(|node| lost_data::offer_activation(&mut found, node));
     lost_data::add_recoveries(&mut found, &notes);
     Ok(found)
 }

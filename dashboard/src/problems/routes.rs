@@ -10,9 +10,7 @@ use crate::html::{Tone, duration, encode, quote, url};
 pub(crate) fn of_routes(list: &pb::RouteList, now: u64) -> Vec<Finding> {
     let mut found: Vec<_> = list.failed_edges.iter().map(of_edge).collect();
     // One edge that cannot run is one problem, although it concerns all routes.
-    let has_own_cause =
-        |entry: &&pb::RouteEntry| !list.failed_edges.iter().any(|edge| entry.message.ends_with(&edge.message));
-    found.extend(list.routes.iter().filter(has_own_cause).filter_map(of_route));
+    found.extend(list.routes.iter().filter(|entry| !entry.has_failed_edge).filter_map(of_route));
     found.extend(list.routes.iter().filter(|entry| !entry.failures.is_empty()).filter_map(of_requests));
     let certificates = list.routes.iter().flat_map(|entry| &entry.certificates);
     let by_host: BTreeMap<_, _> = certificates.map(|status| (&status.host, status)).collect();
@@ -99,6 +97,7 @@ mod tests {
             route: Some(pb::HttpRoute { host: "a.test".into(), path: path.into(), ..Default::default() }),
             state: state.into(),
             message: message.into(),
+            has_failed_edge: message == "on node n, port 80 is taken",
             certificates: vec![status.clone()],
             ..Default::default()
         };

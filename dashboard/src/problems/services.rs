@@ -2,7 +2,6 @@
 
 use futures_util::future::join_all;
 use maud::{Html, html};
-use skep_proto::model::data_mark::is_wait_for_data;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb::{self, RunState, StackState, SymptomKind, TaskState};
 
@@ -160,7 +159,7 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
             problem.because(reason.map_or("", String::as_str), &format!("see `skep service ps {}`", quote(name)))
         }
     };
-    let waits_for_data = progress.slots.iter().any(|slot| is_wait_for_data(&slot.error));
+    let waits_for_data = progress.slots.iter().any(|slot| slot.data_wait.is_some());
     problem.may_pass = match cause {
         _ if service.is_paused() || waits_for_data || has_failed_before(service) => false,
         // In an update, a new task may wait for the place of an old one.
@@ -182,13 +181,13 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
 
 /// Offers the ways out that the managers name for a service that waits for its data.
 async fn data_buttons(view: &ClusterView<'_>, name: &str, progress: &pb::ServiceProgress) -> Html {
-    let offers = |command: &str| progress.slots.iter().any(|slot| slot.error.contains(command));
+    let waits = || progress.slots.iter().filter_map(|slot| slot.data_wait.as_ref());
     let nodes = view.nodes().await.unwrap_or_default();
     html! {
-        @for node in nodes.iter().filter(|node| offers(&format!("`skep node recover {}`", node.name()))) {
+        @for node in nodes.iter().filter(|node| waits().any(|wait| wait.lost_node == node.name())) {
             (PageAction::Recover.button(view, &node.id))
         }
-        @if offers("`skep service use-copy") { (PageAction::UseCopy.button(view, name)) }
+        @if waits().any(|wait| wait.has_copy) { (PageAction::UseCopy.button(view, name)) }
         (PageAction::StartEmpty.button(view, name))
     }
 }

@@ -8,7 +8,6 @@ use skep_proto::pb;
 
 use super::service_progress::count_tasks;
 use super::service_progress::placement_reason;
-use crate::data::REPORT_WAIT;
 use crate::store::{LeaderState, State};
 
 /// Maximum number of tasks that are listed in a progress report. Most terminals cannot show more
@@ -82,14 +81,16 @@ impl<'a> NodeProgressBuilder<'a> {
     /// the drained node. If no node can run `next`, the drain still counts as complete, because
     /// waiting would not help.
     fn add_moved(&mut self, next: &Task) {
-        match self.waiting(next).filter(|reason| reason != REPORT_WAIT) {
-            Some(reason) => {
+        let ends_by_itself = placement_reason(self.state, next).is_none()
+            && self.leader_state.placement_wait(self.state, next) == Some(&crate::store::PlacementWait::FirstWrites);
+        match self.waiting(next) {
+            Some(reason) if !ends_by_itself => {
                 self.progress.unschedulable += 1;
                 let why = placement_reason(self.state, next);
                 let why = why.unwrap_or_else(|| format!("moved, and waits for a node: {reason}"));
                 self.add_move(next, why);
             }
-            None => {
+            _ => {
                 self.progress.starting += 1;
                 self.add_move(next, "moved, and does not run elsewhere yet".to_owned());
             }

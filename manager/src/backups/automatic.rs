@@ -81,7 +81,7 @@ fn is_rival(target: &pb::BackupTarget) -> bool {
 
 /// Returns whether a user may put a target with another name in the place of this one.
 pub(super) fn is_replaceable(state: &State, target: &pb::BackupTarget) -> bool {
-    let has_snapshot = |record: &pb::VolumeBackup| record.status(NODES).is_some_and(|it| it.saved_at > 0);
+    let has_snapshot = |record: &pb::VolumeBackup| record.status(NODES).is_some_and(|it| it.has_snapshot());
     target.is_automatic() && !state.volume_backups().any(has_snapshot)
 }
 

@@ -133,18 +133,7 @@ pub(super) fn snapshot<'s>(
         return Err(SnapshotError::Invalid(text("the request has an id and a time; give only one of them")));
     }
     let listed: Vec<_> = found.snapshots.iter().filter(|it| names.contains(&it.backup)).collect();
-    let mut all = listed.clone();
-    all.retain(|it| selector.allows_time(it.created_at) && (is_default || it.id.starts_with(id)));
-    let is_current = |name: &str| state.volume_backup(name).is_some_and(|it| !it.is_replaced);
-    // At an earlier time, a replaced copy may have been the one in use.
-    if let Some(last) = all.iter().filter(|it| is_default && is_current(&it.backup)).map(|it| it.order()).max() {
-        let was_lost = |name: &str| state.volume_backup(name).is_some_and(|it| it.lost_copy.is_some());
-        all.retain(|it| is_current(&it.backup) || (selector.before > 0 && it.order() > last && !was_lost(&it.backup)));
-    }
-    // The snapshot before a restore has the data that a user has given up.
-    if is_default && selector.before == 0 && all.iter().any(|it| it.cause() != pb::SnapshotCause::Restore) {
-        all.retain(|it| it.cause() != pb::SnapshotCause::Restore);
-    }
+    let all = candidates(state, selector, &listed);
     let is_complete = |it: &'s pb::VolumeSnapshot| !is_whole || moment(found, it).is_some();
     let Some(best) = all.iter().copied().max_by_key(|it| (is_complete(it), it.order(), it.created_at)) else {
         let oldest = listed.iter().map(|it| it.created_at).min();
@@ -164,8 +153,8 @@ pub(super) fn snapshot<'s>(
     }
     // A copy whose snapshots are all later than the time is no candidate.
     let is_unlisted = |name: &String| {
-        let has_saved = state.volume_backup(name).is_some_and(|it| it.saved_at().is_some());
-        has_saved && is_current(name) && listed.iter().all(|it| it.backup != *name)
+        let has_saved = state.volume_backup(name).is_some_and(|it| it.has_snapshot());
+        has_saved && is_current(state, name) && listed.iter().all(|it| it.backup != *name)
     };
     if all.iter().any(|it| it.backup != best.backup) || names.iter().any(is_unlisted) {
         return Err(ask(&format!("several copies with this name have snapshots ({})", newest_of_each(state, &all))));
@@ -181,12 +170,43 @@ pub(super) fn snapshot<'s>(
     Ok(best)
 }
 
+/// Returns whether no restore of other data has taken the place of a record.
+fn is_current(state: &State, name: &str) -> bool {
+    state.volume_backup(name).is_some_and(|record| !record.is_replaced)
+}
+
+/// Returns the listed snapshots that a selector can mean.
+fn candidates<'s>(
+    state: &State,
+    selector: &pb::SnapshotSelector,
+    listed: &[&'s pb::VolumeSnapshot],
+) -> Vec<&'s pb::VolumeSnapshot> {
+    let mut all = Vec::from_iter(listed.iter().copied().filter(|it| selector.allows_time(it.created_at)));
+    if !selector.means_newest() {
+        all.retain(|it| it.id.starts_with(&selector.snapshot));
+        return all;
+    }
+    let has_time = selector.before > 0;
+    if let Some(last) = all.iter().filter(|it| is_current(state, &it.backup)).map(|it| it.order()).max() {
+        // At an earlier time, a replaced copy may have been the one in use.
+        let was_lost = |name: &str| state.volume_backup(name).is_some_and(|it| it.lost_copy.is_some());
+        let was_in_use = |it: &pb::VolumeSnapshot| has_time && it.order() > last && !was_lost(&it.backup);
+        all.retain(|it| is_current(state, &it.backup) || was_in_use(it));
+    }
+    // The snapshot before a restore has the data that a user has given up.
+    let is_given_up = |it: &&pb::VolumeSnapshot| it.cause() == pb::SnapshotCause::Restore;
+    if !has_time && !all.iter().all(is_given_up) {
+        all.retain(|it| !is_given_up(it));
+    }
+    all
+}
+
 /// Names the newest snapshot of each copy. The snapshots are in their order.
 fn newest_of_each(state: &State, snapshots: &[&pb::VolumeSnapshot]) -> String {
     let mut seen = BTreeSet::new();
     let mut texts = Vec::new();
     for snapshot in snapshots.iter().rev().filter(|it| seen.insert(it.backup.clone())).take(NAMED_MAX) {
-        let is_current = state.volume_backup(&snapshot.backup).is_some_and(|it| it.protected_since > 0);
+        let is_current = state.volume_backup(&snapshot.backup).is_some_and(|it| it.is_protected());
         let copy = if is_current { "the current" } else { "an earlier" };
         texts.push(format!("{} is the newest of {copy} copy on {}", short_id(&snapshot.id), snapshot.node_name));
     }

@@ -42,9 +42,14 @@ pub(super) struct CoveredCopy<'a> {
     pub(super) policy: BackupPolicy,
 }
 
-/// Returns the policy of a mount. An invalid label is from an earlier version, and counts as none.
+/// Returns the policy in the label of a mount. An invalid label is from an earlier version, and counts as none.
+pub(super) fn written_policy(spec: &ServiceSpec, path: &str) -> BackupPolicy {
+    policy_text(&spec.labels, path).parse().unwrap_or_default()
+}
+
+/// Returns the policy of a mount.
 pub(super) fn policy_at(spec: &ServiceSpec, path: &str) -> BackupPolicy {
-    let mut policy: BackupPolicy = policy_text(&spec.labels, path).parse().unwrap_or_default();
+    let mut policy = written_policy(spec, path);
     if policy.schedule.is_none() && recover_after(&spec.labels).is_some() {
         policy.schedule = "@every 1m".parse().ok();
     }
@@ -106,7 +111,10 @@ fn writer_of<'a>(state: &'a State, claim: &DataClaim) -> Option<(&'a Service, &'
     }
     let service = state.service_by_name(&claim.service)?;
     let is_paused = service.update_status.as_ref()?.state == UpdateState::Paused;
-    let (_, spec) = fallback_spec(service).filter(|_| is_paused && state.is_in_use(claim))?;
+    if !is_paused || !state.is_in_use(claim) {
+        return None;
+    }
+    let (_, spec) = fallback_spec(service)?;
     Some((service, spec))
 }
 
@@ -134,12 +142,11 @@ fn read_copies<'a>(state: &'a State, service: &'a Service) -> Vec<CoveredCopy<'a
         for node in holders.filter_map(|(id, _)| state.node(id)) {
             let mark = mark_on(node, &source).unwrap_or_default();
             let record = mark.id.and_then(|id| state.backup_of_data(id));
-            let is_known = record.is_some_and(|it| it.protected_since > 0 && !it.is_replaced);
+            let is_known = record.is_some_and(|it| it.is_protected() && !it.is_replaced);
             let is_read = || state.tasks_on(node.id).any(|task| task.service == service.id && task.is_live());
             let is_written = |it: &DataClaim| it.mark.id == mark.id && state.claimant(it).is_some();
-            if (is_known || (mark.content != DataContent::Empty && is_read()))
-                && !state.claims().on_source(&source).any(is_written)
-            {
+            let needs_snapshots = is_known || (mark.content != DataContent::Empty && is_read());
+            if needs_snapshots && !state.claims().on_source(&source).any(is_written) {
                 let claim = DataClaim { mark, ..view.new_claim(&source, path, Slot::Replica(1), node.id) };
                 copies.extend(CoveredCopy::new(service, &service.spec, Cow::Owned(claim)));
             }
@@ -191,10 +198,16 @@ impl<'a> CoveredCopy<'a> {
 
     /// Returns the node that has the data.
     pub(super) fn node(&self, state: &State) -> Option<NodeId> {
+        if state.is_given_up(&self.claim) {
+            return None;
+        }
+        if let Some(node) = state.nodes_with_data(&self.claim).first() {
+            return Some(*node);
+        }
+        // A running program may delete all its files.
         let runs = |task: &Task| task.node == Some(self.claim.node) && task.status.state == TaskState::Running;
         let mut tasks = self.claims.iter().filter_map(|it| state.claimant(it)).flat_map(|it| state.tasks_of(it.id));
-        let emptied = || (self.is_emptied(state) && tasks.any(runs)).then_some(self.claim.node);
-        state.nodes_with_data(&self.claim).first().copied().or_else(emptied).filter(|_| !state.is_given_up(&self.claim))
+        (self.is_emptied(state) && tasks.any(runs)).then_some(self.claim.node)
     }
 
     /// Returns the node that has the data, or else the last one that had it.
@@ -227,12 +240,11 @@ impl<'a> CoveredCopy<'a> {
         for status in &mut record.repositories {
             // The old copy may be the only other one with the last writes, and a restore passes over it.
             if has_moved {
-                status.tried_at = 0;
+                status.make_due();
             }
             // The snapshots on a removed holder are out of reach.
             if NodeId::from_bytes(&status.holder).is_ok_and(|holder| state.node(holder).is_none()) {
-                status.saved_at = 0;
-                status.snapshot.clear();
+                status.forget_snapshots();
             }
         }
         let is_of_stack = |(user, _): &(&Service, &str)| stack_of(&user.spec.labels).unwrap_or_default() == stack;
@@ -271,11 +283,11 @@ pub(super) fn late_record(state: &State, claim: &DataClaim, id: DataId) -> pb::V
 
 /// Returns whether the data of a record is gone with its stack, or at least used by no service.
 pub(super) fn is_left_over(state: &State, record: &pb::VolumeBackup) -> bool {
-    let service = record.volume.split_once(':').and_then(|(name, _)| state.service_by_name(name));
-    let users = state.services_of_stack(&record.stack).map(AsRef::as_ref).filter(|_| !record.stack.is_empty());
+    let has_owner = record.volume.split_once(':').is_some_and(|(name, _)| state.service_by_name(name).is_some());
+    let has_stack = !record.stack.is_empty() && state.services_of_stack(&record.stack).any(|it| !it.removing);
     let claimants = state.claims().on_source(&record.source).filter_map(|claim| state.claimant(claim));
-    let mut users = users.chain(state.data_users(&record.source)).chain(claimants);
-    record.protected_since == 0 && service.is_none() && users.all(|it: &Service| it.removing)
+    let has_user = state.data_users(&record.source).chain(claimants).any(|it: &Service| !it.removing);
+    !(record.is_protected() || has_owner || has_stack || has_user)
 }
 
 /// Returns a name that restored managers can derive again from a claim.
@@ -305,7 +317,7 @@ pub(super) fn want(record: &mut pb::VolumeBackup, targets: &BTreeSet<&String>, n
     for status in &mut record.repositories {
         status.wanted_since = since(status.wanted_since, targets.contains(&status.target));
     }
-    record.repositories.retain(|status| status.wanted_since > 0 || status.saved_at > 0);
+    record.repositories.retain(|status| status.is_wanted() || status.has_snapshot());
     record.protected_since = since(record.protected_since, !targets.is_empty());
 }
 
@@ -317,7 +329,7 @@ pub(super) fn update_records(state: &State, copies: &BTreeMap<DataId, CoveredCop
     // A target without a snapshot would lose its status, and with it the result of the job.
     let removals = state.backup_jobs().filter(|it| it.cause() == pb::SnapshotCause::Removal && !it.has_ended());
     let awaited: BTreeSet<&String> = removals.flat_map(|it| &it.volumes).map(|it| &it.backup).collect();
-    for stored in state.volume_backups().filter(|it| it.protected_since > 0 && !awaited.contains(&it.name)) {
+    for stored in state.volume_backups().filter(|it| it.is_protected() && !awaited.contains(&it.name)) {
         if DataId::new(stored.data_id).is_none_or(|id| !copies.contains_key(&id) && !excluded.contains_key(&id)) {
             let mut record = stored.clone();
             want(&mut record, &BTreeSet::new(), now);
@@ -371,52 +383,82 @@ pub(super) fn anonymous_labels(claim: &DataClaim) -> BTreeMap<String, String> {
     labels.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
+/// Why a mount with data gets no snapshots.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+enum Uncovered {
+    #[error("it is a configuration file on the host (add `:ro` to its mount)")]
+    ConfigFile,
+    #[error("it is a host path (add `:ro` if it is only read, or put the data into a named volume)")]
+    HostPath,
+    #[error("it has mount options, or is on shared storage")]
+    OtherStorage,
+    #[error("it holds the files of its target")]
+    HoldsTarget,
+    #[error("it has no target (see `skep backup-target add --help`)")]
+    NoTarget,
+    #[error("its targets are read-only (see `skep backup-target resume --help`)")]
+    ReadOnlyTargets,
+}
+
+impl Uncovered {
+    fn of(state: &State, spec: &ServiceSpec, source: &str, path: &str) -> Option<Self> {
+        if is_path(source) && !host_paths::is_data(spec, source, path) {
+            return Some(if is_config_file(source, path) { Self::ConfigFile } else { Self::HostPath });
+        }
+        let is_shared = state.data_holders(source).any(|(_, kind)| kind == DataKind::Shared);
+        if is_shared || !is_coverable(spec, source, path) {
+            return Some(Self::OtherStorage);
+        }
+        let policy = policy_at(spec, path);
+        let chosen = state.backup_targets().filter(|it| policy.uses(&it.name) && !it.is_copy_of_nodes());
+        let (held, usable): (Vec<_>, Vec<_>) =
+            chosen.partition(|it| super::own_storage::holds(state, source, &it.name));
+        if usable.is_empty() {
+            Some(if held.is_empty() { Self::NoTarget } else { Self::HoldsTarget })
+        } else if usable.iter().any(|it| it.is_active()) {
+            None
+        } else {
+            Some(Self::ReadOnlyTargets)
+        }
+    }
+}
+
+/// Returns the mounts of a spec that write to a file server, with their paths.
+fn mounts_on_servers(spec: &ServiceSpec) -> impl Iterator<Item = (String, &str)> {
+    let filesystem = |path: &str| volume_at(spec, path).and_then(|it| it.driver_options.get("type"));
+    let written = spec.task.container.mounts.iter().filter(|it| !it.read_only && !is_cache(&spec.labels, &it.target));
+    let on_servers = written.filter(move |it| filesystem(&it.target).is_some_and(|kind| is_shared_filesystem(kind)));
+    on_servers.map(|it| (it.source.clone(), it.target.as_str()))
+}
+
+/// Returns whether a volume exists nowhere, although an earlier one with its name has snapshots.
+fn has_only_snapshots(state: &State, source: &str) -> bool {
+    let is_new = state.data_holders(source).next().is_none() && state.claims().on_source(source).next().is_none();
+    is_new && !is_path(source) && state.volume_backups().any(|it| it.source == source && it.has_snapshot())
+}
+
 /// Names the mounts with data that get no snapshots, or fewer. Unless a user has added a target, a mount must
 /// ask for them to count.
 pub(crate) fn plan_notices(state: &State, (id, spec): (ServiceId, &ServiceSpec), plan: KeepPlan<'_>) -> Vec<String> {
     let mut notices = Vec::new();
     let written = DataView::of_spec(state, id, spec).written_targets().map(|(mount, path)| (mount.source, path));
     let read = read_volumes(spec).filter(|(source, _)| !has_writer(state, source, plan.specs));
-    let filesystem = |path: &str| volume_at(spec, path).and_then(|it| it.driver_options.get("type"));
-    let mounts = spec.task.container.mounts.iter().filter(|it| !it.read_only && !is_cache(&spec.labels, &it.target));
-    let on_servers = mounts.filter(|it| filesystem(&it.target).is_some_and(|kind| is_shared_filesystem(kind)));
-    for (source, path) in written.chain(read).chain(on_servers.map(|it| (it.source.clone(), it.target.as_str()))) {
+    for (source, path) in written.chain(read).chain(mounts_on_servers(spec)) {
         let policy = policy_at(spec, path);
         let is_asked = !policy_text(&spec.labels, path).is_empty();
-        let is_expected = is_asked || automatic::has_chosen_target(state);
-        if policy.mode == CaptureMode::Off || (!is_asked && state.backup_targets().next().is_none()) {
+        let has_any_target = state.backup_targets().next().is_some();
+        if policy.mode == CaptureMode::Off || !(is_asked || has_any_target) {
             continue;
         }
         let subject = source_text(&source);
-        let targets: Vec<_> =
-            state.backup_targets().filter(|it| policy.uses(&it.name) && !it.is_copy_of_nodes()).collect();
-        let (held, targets): (Vec<_>, Vec<_>) =
-            targets.into_iter().partition(|it| super::own_storage::holds(state, &source, &it.name));
-        let is_shared = state.data_holders(&source).any(|(_, kind)| kind == DataKind::Shared);
-        let is_other_path = is_path(&source) && !host_paths::is_data(spec, &source, path);
-        let obstacles = [
-            (
-                is_other_path && is_config_file(&source, path),
-                "it is a configuration file on the host (add `:ro` to its mount)",
-            ),
-            (is_other_path, "it is a host path (add `:ro` if it is only read, or put the data into a named volume)"),
-            (is_shared || !is_coverable(spec, &source, path), "it has mount options, or is on shared storage"),
-            (targets.is_empty() && !held.is_empty(), "it holds the files of its target"),
-            (targets.is_empty(), "it has no target (see `skep backup-target add --help`)"),
-            (
-                !targets.iter().any(|it| it.is_active()),
-                "its targets are read-only (see `skep backup-target resume --help`)",
-            ),
-        ];
-        notices.extend(match obstacles.iter().find(|(applies, _)| *applies) {
-            Some((_, reason)) => is_expected.then(|| format!("{subject} gets NO snapshots, because {reason}")),
-            None => plan.shortening(state, (&source, path), spec),
-        });
-        let is_new = state.data_holders(&source).next().is_none() && state.claims().on_source(&source).next().is_none();
-        if is_new
-            && !is_path(&source)
-            && state.volume_backups().any(|it| it.source == source && it.saved_at().is_some())
-        {
+        match Uncovered::of(state, spec, &source, path) {
+            Some(reason) if is_asked || automatic::has_chosen_target(state) => {
+                notices.push(format!("{subject} gets NO snapshots, because {reason}"));
+            }
+            Some(_) => {}
+            None => notices.extend(plan.shortening(state, &source, path, spec)),
+        }
+        if has_only_snapshots(state, &source) {
             notices.push(format!(
                 "{subject} starts empty; `skep volume snapshot restore {source}` brings its earlier data back"
             ));
@@ -430,9 +472,9 @@ pub(crate) fn plan_notices(state: &State, (id, spec): (ServiceId, &ServiceSpec),
 /// Returns the claims on files that cannot get snapshots, and that no user has excluded.
 fn uncovered(state: &State) -> Vec<&DataClaim> {
     let lacks = |claim: &&DataClaim| {
-        let spec = state.claimant(claim).map(|service| &service.spec);
-        let spec = spec.filter(|spec| claim.is_filled() && policy_at(spec, &claim.target).mode != CaptureMode::Off);
-        spec.is_some_and(|spec| claim.is_shared || !is_coverable(spec, &claim.source, &claim.target))
+        let Some(Service { spec, .. }) = state.claimant(claim) else { return false };
+        let needs_snapshots = claim.is_filled() && policy_at(spec, &claim.target).mode != CaptureMode::Off;
+        needs_snapshots && (claim.is_shared || !is_coverable(spec, &claim.source, &claim.target))
     };
     state.claims().iter().map(|it| &**it).filter(|it| !is_config_file(&it.source, &it.target)).filter(lacks).collect()
 }

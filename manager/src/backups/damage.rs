@@ -10,11 +10,15 @@ use crate::store::{Change, State};
 /// Like [`jobs::after_report`]. Also stores the findings of the node, and tells the user of the job.
 pub(super) fn after_report(state: &State, node: NodeId, report: &pb::BackupJobReport, now: Moment) -> Vec<Change> {
     let mut changes = jobs::after_report(state, node, report, now);
-    let both = state.backup_job(&report.id).zip(report.result.as_ref());
-    let Some((job, result)) = both.filter(|_| !changes.is_empty()) else { return changes };
+    if changes.is_empty() {
+        return changes;
+    }
+    let (Some(job), Some(result)) = (state.backup_job(&report.id), &report.result) else { return changes };
     let mut notices = Vec::new();
     for (volume, done) in job.volumes.iter().zip(&result.volumes) {
-        if let Some(loss) = restore_loss(job, volume).filter(|_| result.error.is_empty()) {
+        if result.error.is_empty()
+            && let Some(loss) = restore_loss(job, volume)
+        {
             edit(state, &mut changes, &volume.backup, |record| record.restore_loss.clone_from(&loss));
         }
         for (place, done) in volume.repositories.iter().zip(&done.repositories) {

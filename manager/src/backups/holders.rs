@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use skep_proto::model::backup::HOLDER_FULL;
 use skep_proto::model::{Availability, Moment, Node, NodeId, NodeState};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, HolderRight};
@@ -35,21 +34,33 @@ fn can_hold(node: &Node, data_node: NodeId, current: &[u8]) -> bool {
 /// The leader asks this for every volume, so that case must not look at the other nodes.
 pub(crate) fn choose(state: &State, data_node: NodeId, current: &[u8], failures: u32) -> Result<NodeId, String> {
     let (holder, turn) = (NodeId::from_bytes(current).ok(), (failures / FAILURES_MAX) as usize);
-    let rank = |it: &Node| {
-        let key = (it.spec.availability == Availability::Drain, Some(it.id) != holder, it.id.bits() ^ data_node.bits());
-        can_hold(it, data_node, current).then_some((key, it.id))
-    };
-    if let (0, Some(((false, ..), id))) = (turn, holder.and_then(|id| rank(state.node(id)?))) {
-        return Ok(id);
+    let is_drained = |node: &Node| node.spec.availability == Availability::Drain;
+    if let Some(node) = node_of(state, current)
+        && turn == 0
+        && can_hold(node, data_node, current)
+        && !is_drained(node)
+    {
+        return Ok(node.id);
     }
-    let mut usable: Vec<_> = state.nodes().filter_map(|it| rank(it)).collect();
-    (turn.checked_rem(usable.len()).map(|turn| usable.select_nth_unstable(turn).1.1))
-        .ok_or_else(|| "no other node can keep a copy; add a node, or another target".to_owned())
+    // The last part gives the nodes with data different holders.
+    let rank = |node: &Node| (is_drained(node), Some(node.id) != holder, node.id.bits() ^ data_node.bits());
+    let usable = state.nodes().filter(|node| can_hold(node, data_node, current));
+    let mut ranked: Vec<_> = usable.map(|node| (rank(node), node.id)).collect();
+    if ranked.is_empty() {
+        return Err("no other node can keep a copy; add a node, or another target".to_owned());
+    }
+    let position = turn % ranked.len();
+    let (_, (_, chosen), _) = ranked.select_nth_unstable(position);
+    Ok(*chosen)
+}
+
+fn node_of<'a>(state: &'a State, holder: &[u8]) -> Option<&'a Node> {
+    state.node(NodeId::from_bytes(holder).ok()?).map(AsRef::as_ref)
 }
 
 /// Returns whether a repository needs another holder now, and not only at its next snapshot.
 pub(crate) fn must_change(state: &State, data_node: NodeId, current: &[u8], now: Moment) -> bool {
-    let Some(holder) = NodeId::from_bytes(current).ok().and_then(|id| state.node(id)) else { return true };
+    let Some(holder) = node_of(state, current) else { return true };
     match holder.status.state {
         NodeState::Unknown => false,
         NodeState::Down => holder.has_left() || now.since(holder.status.since) >= ABSENCE_MAX,
@@ -60,9 +71,12 @@ pub(crate) fn must_change(state: &State, data_node: NodeId, current: &[u8], now:
 /// Returns whether a scheduled snapshot waits for a node: for a holder that may only reboot, or for any holder.
 pub(super) fn is_awaited(state: &State, data_node: NodeId, current: &[u8], now: Moment) -> bool {
     let is_away = |node: &Node| !node.has_contact() && !node.has_left();
-    let holder = NodeId::from_bytes(current).ok().and_then(|id| state.node(id));
-    holder.is_some_and(|it| is_away(it) && now.since(it.status.since) < ABSENCE_MAX)
-        || (!state.nodes().any(|it| can_hold(it, data_node, current)) && state.nodes().any(|it| is_away(it)))
+    let may_only_reboot = |node: &Node| is_away(node) && now.since(node.status.since) < ABSENCE_MAX;
+    if node_of(state, current).is_some_and(may_only_reboot) {
+        return true;
+    }
+    let has_candidate = state.nodes().any(|node| can_hold(node, data_node, current));
+    !has_candidate && state.nodes().any(|node| is_away(node))
 }
 
 /// Returns the former holders of a repository after a snapshot on `next`.
@@ -74,7 +88,11 @@ pub fn former_holders(current: &[u8], former: &[Vec<u8>], next: &[u8]) -> Vec<Ve
 
 /// Returns the node that must not keep the copy of the managers' state: their only one.
 fn state_node(state: &State) -> NodeId {
-    state.managers().next().filter(|_| state.managers().count() == 1).map_or(NodeId::new(0), |node| node.id)
+    let mut managers = state.managers();
+    match (managers.next(), managers.next()) {
+        (Some(only), None) => only.id,
+        _ => NodeId::new(0),
+    }
 }
 
 /// Returns the node for the next copy of the managers' state.
@@ -111,32 +129,46 @@ fn uses(job: &pb::BackupJob, target: &pb::BackupTarget, holder: NodeId, path: &s
     volumes.flat_map(|it| &it.repositories).any(|it| it.holder == holder.to_bytes())
 }
 
+/// The nodes that have a repository, as far as the leader knows.
+struct RepositoryHolders<'a> {
+    current: &'a [u8],
+    former: &'a [Vec<u8>],
+    /// Whether its first snapshot has found no room.
+    is_too_large: bool,
+}
+
+impl<'a> RepositoryHolders<'a> {
+    fn of(state: &'a State, target: &'a pb::BackupTarget, path: &str) -> Option<Self> {
+        if path == target.state_path() {
+            let (current, former) = target.state.as_ref()?.holders.split_first()?;
+            return Some(Self { current, former, is_too_large: false });
+        }
+        let name = path.strip_prefix(&target.repository_path(""))?;
+        let status = state.volume_backup(name)?.status(&target.name)?;
+        Some(Self { current: &status.holder, former: &status.former_holders, is_too_large: status.is_too_large() })
+    }
+}
+
 /// Returns what a node must do with a repository on its disk. In each doubtful case, it keeps it.
 pub(super) fn duty(state: &State, node: NodeId, path: &str) -> pb::HolderDuty {
-    let find = || {
-        let target = state.backup_targets().find(|it| it.is_nodes() && it.is_active())?;
-        let mut is_too_large = false;
-        let (holder, former) = if path == target.state_path() {
-            target.state.as_ref()?.holders.split_first()?
-        } else {
-            let status = state.volume_backup(path.strip_prefix(&target.repository_path(""))?)?.status(&target.name)?;
-            is_too_large = status.saved_at == 0 && status.error.contains(HOLDER_FULL);
-            (&status.holder, status.former_holders.as_slice())
-        };
-        if state.backup_jobs().any(|job| !job.has_ended() && uses(job, target, node, path)) {
-            return None;
+    let (keep, delete) = (pb::HolderDuty::default(), pb::HolderDuty { successor: Vec::new(), is_stray: true });
+    let Some(target) = state.backup_targets().find(|it| it.is_nodes() && it.is_active()) else { return keep };
+    let Some(holders) = RepositoryHolders::of(state, target, path) else { return keep };
+    if state.backup_jobs().any(|job| !job.has_ended() && uses(job, target, node, path)) {
+        return keep;
+    }
+    // The rests of a first snapshot that did not fit must not take the room of other volumes.
+    if holders.is_too_large {
+        return delete;
+    }
+    match node_of(state, holders.current) {
+        Some(holder) if holder.id == node || !holder.has_contact() => keep,
+        Some(holder) if holders.former.contains(&node.to_bytes()) => {
+            pb::HolderDuty { successor: holder.id.to_bytes(), is_stray: false }
         }
-        // The rests of a first snapshot that did not fit must not take the room of other volumes.
-        if is_too_large {
-            return Some(pb::HolderDuty { successor: Vec::new(), is_stray: true });
-        }
-        let holder = state.node(NodeId::from_bytes(holder).ok()?).filter(|it| it.id != node && it.has_contact())?;
-        Some(match former.contains(&node.to_bytes()) {
-            true => pb::HolderDuty { successor: holder.id.to_bytes(), is_stray: false },
-            false => pb::HolderDuty { successor: Vec::new(), is_stray: true },
-        })
-    };
-    find().unwrap_or_default()
+        Some(_) => delete,
+        None => keep,
+    }
 }
 
 /// Returns the change that forgets a former holder of a volume's repository.
@@ -156,11 +188,10 @@ pub(super) fn show_outage(state: &State, data_node: NodeId, status: &mut pb::Rep
         return;
     }
     let is_down = |node: &Node| node.status.state == NodeState::Down;
-    let holder = NodeId::from_bytes(&status.holder).ok().and_then(|id| state.node(id));
-    if let Some(holder) = holder.filter(|it| is_down(it)) {
+    if let Some(holder) = node_of(state, &status.holder).filter(|it| is_down(it)) {
         status.error = format!("node {}, which keeps the snapshots, is down", holder.description.hostname);
         status.failures = 1;
-    } else if status.saved_at == 0
+    } else if !status.has_snapshot()
         && choose(state, data_node, &status.holder, 0).is_err()
         && let Some(absent) = state.nodes().find(|it| it.id != data_node && is_down(it))
     {

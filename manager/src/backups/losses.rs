@@ -45,7 +45,7 @@ impl<'a> RestoredSwarm<'a> {
         let records = claims.into_iter().filter_map(|claim| self.record(claim));
         let read = covered(self.0).into_values().filter(|copy| copy.claims.is_empty());
         let read = read.filter_map(|copy| self.0.backup_of_data(copy.id)).filter(|it| !self.is_back(it));
-        records.chain(read).filter(|it| it.protected_since > 0 && seen.insert(it.data_id)).cloned().collect()
+        records.chain(read).filter(|it| it.is_protected() && seen.insert(it.data_id)).cloned().collect()
     }
 
     /// Returns the volumes of a machine that a service would take for new, empty ones, such as the
@@ -145,8 +145,8 @@ impl<'a> RestoredSwarm<'a> {
                 losses.notices.insert(format!("Service {} reads {source}, which is in no backup.", service.spec.name));
             }
         }
-        let unused = state.volume_backups().filter(|it| it.protected_since == 0 && !it.is_replaced);
-        for record in unused.filter(|it| it.saved_at().is_some() && !self.is_back(it)) {
+        let unused = state.volume_backups().filter(|it| !it.is_protected() && !it.is_replaced);
+        for record in unused.filter(|it| it.has_snapshot() && !self.is_back(it)) {
             // A restore in place would replace the data that a service has under this name.
             let is_free = !is_path(&record.source) && state.data_users(&record.source).next().is_none();
             let name = if image_volume_path(&record.source).is_some() || !is_free { " --as NAME" } else { "" };
@@ -188,7 +188,10 @@ impl<'a> RestoredSwarm<'a> {
     fn unmet_constraints(self, service: &Service) -> Option<String> {
         let placement = &service.spec.task.placement;
         let fitting = || self.0.nodes().filter(|node| placement.allows(node));
-        let former = fitting().next().filter(|_| !fitting().any(|node| node.has_contact()))?;
+        if fitting().any(|node| node.has_contact()) {
+            return None;
+        }
+        let former = fitting().next()?;
         let rules: Vec<String> = placement.constraints.iter().map(ToString::to_string).collect();
         let rules = if rules.is_empty() { "its platform".to_owned() } else { rules.join(", ") };
         Some(format!(

@@ -13,7 +13,7 @@ use skep_proto::pb::backup_record::Record;
 
 use super::config_files::is_config_file;
 use super::coverage::late_record;
-use super::jobs::put;
+use super::jobs::{has_open_job, put};
 use super::safety::{self, data_on};
 use crate::store::{Change, DataClaim, State};
 
@@ -34,7 +34,7 @@ pub(super) fn loss(state: &State, old: &DataClaim, saved_at: u64, decided: Momen
 }
 
 /// Returns a new record for a lost copy.
-pub(super) fn new_record(state: &State, old: &DataClaim, (id, copy): (DataId, pb::LostCopy)) -> pb::VolumeBackup {
+pub(super) fn new_record(state: &State, old: &DataClaim, id: DataId, copy: pb::LostCopy) -> pb::VolumeBackup {
     let settings = state.backup_of_data(id).map(|it| it.settings.clone()).unwrap_or_default();
     pb::VolumeBackup {
         node: old.node.to_bytes(),
@@ -51,20 +51,20 @@ pub(crate) fn records_for_claims(state: &State, claims: &[DataClaim]) -> Vec<Cha
     let mut records: Vec<pb::VolumeBackup> = Vec::new();
     for new in claims {
         let Some(old) = state.claims().get(&new.source, new.slot, &new.service) else { continue };
+        if old.mark.id == new.mark.id {
+            continue;
+        }
         let stored = old.mark.id.and_then(|id| state.backup_of_data(id));
         let saved_at = stored.and_then(pb::VolumeBackup::saved_at).unwrap_or(0);
-        let Some((id, copy)) = loss(state, old, saved_at, Moment(u64::MAX)).filter(|_| old.mark.id != new.mark.id)
-        else {
-            continue;
-        };
+        let Some((id, copy)) = loss(state, old, saved_at, Moment(u64::MAX)) else { continue };
         if records.iter().all(|it| it.data_id != id.get()) {
             records.push(match stored {
                 Some(stored) => pb::VolumeBackup {
                     lost_copy: Some(copy),
-                    is_replaced: stored.is_replaced || saved_at == 0,
+                    is_replaced: stored.is_replaced || !stored.has_snapshot(),
                     ..stored.clone()
                 },
-                None => new_record(state, old, (id, copy)),
+                None => new_record(state, old, id, copy),
             });
         }
     }
@@ -90,7 +90,7 @@ pub(super) fn holder<'a>(state: &'a State, record: &pb::VolumeBackup) -> Option<
 
 /// Returns whether a record only remembers a lost copy, and has no snapshot.
 pub(super) fn is_unsaved(record: &pb::VolumeBackup) -> bool {
-    record.lost_copy.is_some() && record.is_replaced && record.saved_at().is_none()
+    record.lost_copy.is_some() && record.is_replaced && !record.has_snapshot()
 }
 
 /// Returns the transactions that give each returned copy its targets, and then its snapshot.
@@ -109,12 +109,11 @@ pub(super) fn plan(state: &State, now: Moment, seed: &mut Seed) -> Vec<Vec<Chang
 /// Returns whether a returned copy has no snapshot yet, and its tasks have ended.
 fn is_due(state: &State, record: &pb::VolumeBackup, node: &Node, now: Moment) -> bool {
     let lost_at = record.lost_copy.as_ref().map_or(0, |it| it.lost_at);
-    let mut open = state.backup_jobs().filter(|it| !it.has_ended()).flat_map(|it| &it.volumes);
     let rests = |it: &pb::RepositoryStatus| {
         it.tried_at > node.status.since.0 && now < Moment(it.tried_at) + RETRY_DELAY * it.failures
     };
     let mut writers = state.tasks_on(node.id).filter(|task| task.holds_resources() && !task.is_live());
     record.repositories.iter().all(|it| it.saved_at <= lost_at && !rests(it))
-        && !open.any(|it| it.backup == record.name)
+        && !has_open_job(state, &record.name)
         && !writers.any(|task| state.mounts_source(task, node.id, &record.source))
 }

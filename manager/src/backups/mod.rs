@@ -9,10 +9,10 @@
 //!   snapshots of its predecessor.
 //! - **A restore** writes a second copy, stops the users, installs the copy, and rebinds their slots in
 //!   one transaction. The copy has a new identity, so no slot returns to the replaced data. From the
-//!   installation on, it only goes forward, like a move (`volumes/handover.rs`).
+//!   installation on, it only goes forward, like a move (`requests/handover.rs`).
 //! - **A lost node.** `recovery.rs` plans the restores of all its data. A copy that its services give up while
 //!   its node is down gets a record of its own, and a snapshot if the node returns (`lost_copies.rs`).
-//!   `unattended.rs` decides when the leader begins a recovery without a user.
+//!   `unattended.rs` decides whether the leader may begin a recovery without a user, and `recovery_watch.rs` when.
 //! - **Failures.** `retry.rs` spaces the attempts by their cost. The outage of a node is stored as no failure. Replies
 //!   show it while it lasts, and the snapshot follows when the node returns.
 //! - **Undo.** A removal, a restore in place and an awaited job first get a snapshot (`safety.rs`). The record
@@ -29,7 +29,7 @@
 //!   restore, because these have the data that the user gave up.
 //! - **Counts.** Scheduled, manual and safety snapshots each have their own count in the retention.
 //!
-//! Read next: `coverage.rs`, `schedule.rs` and `jobs.rs`; then `choice.rs`, `restore.rs` and `rebind.rs`.
+//! Read next: the scripts in `tests/scripts`; `coverage.rs`, `schedule.rs` and `jobs.rs`; then `choice.rs`, `restore.rs` and `rebind.rs`.
 
 mod automatic;
 mod choice;
@@ -38,6 +38,7 @@ mod coverage;
 mod damage;
 mod holders;
 mod host_paths;
+mod job_end;
 mod jobs;
 mod losses;
 mod lost_copies;
@@ -45,9 +46,11 @@ mod own_storage;
 mod rebind;
 mod recovery;
 mod recovery_notes;
+mod recovery_watch;
 mod removal;
 mod restore;
 mod restored;
+mod results;
 mod retention;
 mod retry;
 mod run;
@@ -55,6 +58,7 @@ mod safety;
 mod schedule;
 mod service;
 mod sources;
+mod steps;
 mod targets;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -62,28 +66,37 @@ mod unattended;
 
 pub(crate) use coverage::plan_notices;
 pub use holders::{former_holders, state_holder, state_lacks_holder};
+#[cfg(test)]
+pub(crate) use job_end::JobEnd;
 pub(crate) use jobs::may_use;
 pub use losses::{Losses, RestoredSwarm};
 pub(crate) use lost_copies::{is_replaced, records_for_claims};
+pub use recovery::EmptySlot;
+pub use recovery_watch::{LostData, RecoveryStep, RecoveryWatch};
 pub use restored::{is_time_notice, snapshots_of_job, utc_time};
 pub(crate) use retention::{KeepPlan, shortening_notices};
 pub use run::check_period;
 pub(crate) use run::run;
 pub(crate) use safety::before_jobs_of;
 pub(crate) use service::{BackupAgentService, BackupService, HolderService, snapshot_before_removal};
+pub use steps::{RestoreFacts, advance_jobs, after_report, cancel_restores, plan_restore, start_due_jobs};
 pub(crate) use unattended::{MANAGERS_MIN, recovery_outlook};
 
 use crate::store::ProposeError;
 
 /// A call about backups that failed. Each text completes "failed to".
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SnapshotError {
+pub enum SnapshotError {
+    /// The request is wrong.
     #[error("{0}")]
     Invalid(String),
+    /// The volume, the target or the snapshot does not exist.
     #[error("{0}")]
     Missing(String),
+    /// The state does not allow the request.
     #[error("{0}")]
     Refused(String),
+    /// The change was not stored.
     #[error(transparent)]
     Write(#[from] ProposeError),
 }

@@ -14,9 +14,7 @@ pub(super) fn holds(state: &State, source: &str, target: &str) -> bool {
 }
 
 fn holders<'a>(state: &'a State, target: &'a str) -> impl Iterator<Item = &'a pb::VolumeBackup> {
-    state
-        .volume_backups()
-        .filter(move |it| it.protected_since > 0 && it.status(target).is_some_and(|it| it.holds_target))
+    state.volume_backups().filter(move |it| it.is_protected() && it.status(target).is_some_and(|it| it.holds_target))
 }
 
 /// Ends the snapshots of a volume that holds a target. They go to no target in the swarm, because two
@@ -24,12 +22,15 @@ fn holders<'a>(state: &'a State, target: &'a str) -> impl Iterator<Item = &'a pb
 pub(super) fn skip_held_targets(state: &State, record: &mut pb::VolumeBackup) {
     let mut is_holder = false;
     for status in &mut record.repositories {
-        status.holds_target &= status.wanted_since > 0;
+        status.holds_target &= status.is_wanted();
         is_holder |= status.holds_target;
     }
-    for status in record.repositories.iter_mut().filter(|_| is_holder) {
+    if !is_holder {
+        return;
+    }
+    for status in &mut record.repositories {
         if holders(state, &status.target).next().is_some() {
-            status.wanted_since = 0;
+            status.stop_wanting();
         }
     }
 }
@@ -46,7 +47,7 @@ fn marked(report: &pb::BackupJobReport) -> Vec<(&str, &pb::JobRepository)> {
 pub(super) fn findings(state: &State, node: NodeId, report: &pb::BackupJobReport) -> Vec<Change> {
     let marked = marked(report);
     let job = state.backup_jobs_on(node).find(|it| it.id == report.id && it.kind() == pb::BackupJobKind::Snapshot);
-    let Some(mut job) = job.filter(|_| !marked.is_empty()).cloned() else { return Vec::new() };
+    let (Some(mut job), false) = (job.cloned(), marked.is_empty()) else { return Vec::new() };
     let mut changes = Vec::new();
     for volume in &mut job.volumes {
         let Some(mut record) = state.volume_backup(&volume.backup).cloned() else { continue };
@@ -58,13 +59,9 @@ pub(super) fn findings(state: &State, node: NodeId, report: &pb::BackupJobReport
             continue;
         }
         for status in record.repositories.iter_mut().filter(|status| is_held(&status.target)) {
-            *status = pb::RepositoryStatus {
-                holds_target: true,
-                wanted_since: 0,
-                failures: 0,
-                error: String::new(),
-                ..status.clone()
-            };
+            status.holds_target = true;
+            status.stop_wanting();
+            status.forget_failures();
             job.notices.push(format!(
                 "volume {} holds the files of target {}, so it is not stored there",
                 volume.volume, status.target
@@ -125,7 +122,7 @@ mod tests {
     fn volume_that_holds_the_target_is_skipped_without_a_failure() {
         let mut world = world_after_a_finding();
         let statuses = world.state.volume_backups().flat_map(|it| &it.repositories);
-        let found: Vec<_> = statuses.map(|it| (it.holds_target, it.saved_at > 0, it.failures)).collect();
+        let found: Vec<_> = statuses.map(|it| (it.holds_target, it.has_snapshot(), it.failures)).collect();
         assert_eq!(found, [(true, false, 0), (false, true, 0)]);
         assert_eq!(volumes_of_the_next_snapshot(&mut world), ["db2"]);
         assert!(holds(&world.state, "db", "safe"));

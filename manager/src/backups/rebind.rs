@@ -11,6 +11,7 @@ use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobPhase as Phase};
 
 use super::coverage::policy_at;
+use super::job_end::JobEnd;
 use super::jobs::{ended, put};
 use super::{lost_copies, safety};
 use crate::data::mark_on;
@@ -53,13 +54,6 @@ pub(super) fn is_dispensable(state: &State, claim: &DataClaim) -> bool {
     !claim.is_filled() || state.claims().on_source(&claim.source).filter(|it| it.mark.id == claim.mark.id).all(is_off)
 }
 
-/// Returns a refusal if a volume of the job is being moved.
-pub(super) fn moving_volume(state: &State, job: &pb::BackupJob) -> Option<String> {
-    let mut names = state.volume_moves().filter(|it| !it.has_ended()).flat_map(|it| &it.volumes);
-    let name = names.find(|name| job.volumes.iter().any(|volume| volume.source == **name))?;
-    Some(format!("volume {name} is being moved; wait for the end of the move, or cancel it"))
-}
-
 /// Returns a restore whose copies are complete. The data may have moved since its start.
 pub(super) fn stopping(state: &State, job: &pb::BackupJob) -> pb::BackupJob {
     let mut next = job.in_phase(Phase::Stopping);
@@ -68,9 +62,8 @@ pub(super) fn stopping(state: &State, job: &pb::BackupJob) -> pb::BackupJob {
         let nodes: BTreeSet<NodeId> =
             claims.flat_map(|it| state.nodes_with_data(it).into_iter().chain([it.node])).collect();
         let others = nodes.iter().filter(|id| **id != job.node_id()).filter_map(|id| state.node(*id));
-        for node in
-            others.filter(|node| node.has_contact() && node.description.data.volumes.contains_key(&volume.source))
-        {
+        let keeps_copy = |node: &Node| node.has_contact() && node.description.data.volumes.contains_key(&volume.source);
+        for node in others.filter(|node| keeps_copy(node)) {
             next.notices.push(format!("node {} keeps its copy of volume {}", node.description.hostname, volume.volume));
         }
         volume.former_nodes = nodes.into_iter().map(NodeId::to_bytes).collect();
@@ -81,8 +74,8 @@ pub(super) fn stopping(state: &State, job: &pb::BackupJob) -> pb::BackupJob {
 /// Returns the changes of the next step that does not depend on a report of the job's node.
 pub(super) fn advance(state: &State, job: &pb::BackupJob, now: Moment) -> Vec<Change> {
     match job.phase() {
-        Phase::Stopping => match moving_volume(state, job).or_else(|| partner_error(state, job)) {
-            Some(error) => ended(state, pb::BackupJob { error, ..job.clone() }, now),
+        Phase::Stopping => match JobEnd::of_move(state, job).or_else(|| failure_of_partner(state, job)) {
+            Some(end) => ended(state, end.applied_to(job), now),
             None if partners(state, job).any(|it| it.phase() < Phase::Stopping) => Vec::new(),
             None => stop_users(state, job, now),
         },
@@ -96,8 +89,8 @@ fn partners<'a>(state: &'a State, job: &'a pb::BackupJob) -> impl Iterator<Item 
     state.backup_jobs().filter(|it| job.attempt().is_some() && it.attempt() == job.attempt())
 }
 
-fn partner_error(state: &State, job: &pb::BackupJob) -> Option<String> {
-    partners(state, job).find(|it| it.phase() == Phase::Failed).map(|it| it.error.clone())
+fn failure_of_partner(state: &State, job: &pb::BackupJob) -> Option<JobEnd> {
+    partners(state, job).find(|it| it.phase() == Phase::Failed).map(JobEnd::inherited_from)
 }
 
 /// Returns the changes that store why the node cannot finish an installation, if that is news.
@@ -209,18 +202,23 @@ fn add_lost_copies(
 ) {
     let saved_at = volume.repositories.first().map_or(0, |it| it.saved_at);
     for old in rebound(state, job.node_id(), volume).into_iter().filter(|it| it.node != job.node_id()) {
-        let loss = lost_copies::loss(state, old, saved_at, Moment(job.started_at));
-        let Some((id, copy)) = loss.filter(|(id, _)| id.get() != volume.data_id) else { continue };
+        let Some((id, copy)) = lost_copies::loss(state, old, saved_at, Moment(job.started_at)) else { continue };
+        if id.get() == volume.data_id {
+            continue;
+        }
         match records.iter_mut().find(|it| it.data_id == id.get()) {
             Some(record) => record.lost_copy = Some(copy),
-            None => records.push(lost_copies::new_record(state, old, (id, copy))),
+            None => records.push(lost_copies::new_record(state, old, id, copy)),
         }
     }
 }
 
 /// Returns the record that follows a restored copy. A copy under another name leaves the original its own.
 fn following_record<'a>(state: &'a State, volume: &pb::BackupJobVolume) -> Option<&'a pb::VolumeBackup> {
-    let read = state.volume_backup(&volume.backup).filter(|_| !volume.replaced_ids.is_empty())?;
+    if volume.replaced_ids.is_empty() {
+        return None;
+    }
+    let read = state.volume_backup(&volume.backup)?;
     if read.source == volume.source || image_volume_path(&volume.source).is_some() {
         return Some(read);
     }
@@ -240,10 +238,8 @@ fn records_after(state: &State, job: &pb::BackupJob, volume: &pb::BackupJobVolum
         ..own.clone()
     };
     for status in &mut own.repositories {
-        status.tried_at = 0;
-        status.failures = 0;
-        status.needed_pause_ms = 0;
-        status.error.clear();
+        status.make_due();
+        status.forget_failures();
     }
     let ids: BTreeSet<&u64> = volume.replaced_ids.iter().chain([&volume.data_id]).collect();
     let others = ids.into_iter().filter_map(|id| state.backup_of_data(DataId::new(*id)?));

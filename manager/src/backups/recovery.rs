@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_proto::model::data::source_text;
-use skep_proto::model::{Moment, Node, NodeId, NodeState, Seed, ServiceId, Slot, Task, TaskState, TaskStatus};
+use skep_proto::model::{Moment, Node, NodeId, NodeState, Seed, Service, ServiceId, Slot, Task, TaskState, TaskStatus};
 use skep_proto::pb;
 
 use super::SnapshotError;
@@ -28,12 +28,38 @@ pub(super) struct LostNode {
 
 /// A slot that had no files on the lost node.
 #[derive(Debug)]
-pub(super) struct EmptySlot {
+pub struct EmptySlot {
     service: ServiceId,
     number: u32,
     /// The node of a restored service with which it shares a volume.
     partner: Option<NodeId>,
 }
+
+/// The steps that recover a node.
+#[derive(Debug, Default)]
+pub(super) struct RecoveryPlan {
+    pub(super) reply: pb::NodeRecovery,
+    /// The slots that start on new, empty volumes.
+    pub(super) empty: Vec<EmptySlot>,
+    pub(super) gaps: Vec<RecoveryGap>,
+}
+
+/// Data that a recovery does not bring back.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct RecoveryGap {
+    pub(super) fact: String,
+    advice: Option<String>,
+}
+
+impl std::fmt::Display for RecoveryGap {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.fact)?;
+        self.advice.iter().try_for_each(|advice| write!(f, "; {advice}"))
+    }
+}
+
+/// The reason for each restore that cannot be planned, by the id of its data.
+type PlanFailures = BTreeMap<u64, String>;
 
 /// Returns the time without contact after which those of these tasks that stop themselves have all done so.
 pub(super) fn longest_fence<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>) -> Option<Duration> {
@@ -68,22 +94,28 @@ impl LostNode {
     /// Returns the claims of the slots that wait for this node. A stack runs without its global tasks there, and
     /// without one member of a cluster.
     pub(super) fn claims<'a>(&self, state: &'a State) -> Vec<&'a DataClaim> {
-        let is_needed = |it: &DataClaim| matches!(it.slot, Slot::Replica(_)) && !state.is_member(it);
         let all = self.ids.iter().flat_map(|id| state.claims_needed_on(*id));
-        all.filter(|it| self.stack.as_ref().is_none_or(|stack| it.stack == *stack && is_needed(it))).collect()
+        let Some(stack) = &self.stack else { return all.collect() };
+        all.filter(|it| it.stack == *stack && matches!(it.slot, Slot::Replica(_)) && !state.is_member(it)).collect()
+    }
+
+    /// Returns whether the leader recovers the node by itself.
+    fn is_unattended(&self) -> bool {
+        self.stack.is_some()
     }
 
     /// Returns the mark for the restores that recover this node.
     fn cause(&self, state: &State, seed: &mut Seed) -> pb::RecoveryCause {
         let node = self.ids.iter().find_map(|id| state.node(*id));
+        let lost_at = match node {
+            Some(node) => node.status.since,
+            None => self.claims(state).first().map(|claim| claim.lost_at).unwrap_or_default(),
+        };
         pb::RecoveryCause {
             node_id: node.map(|it| it.id.to_string()).unwrap_or_default(),
             node_name: self.name.clone(),
-            lost_at: node
-                .map(|it| it.status.since)
-                .or(self.claims(state).first().map(|it| it.lost_at))
-                .map_or(0, |it| it.0),
-            attempt: self.stack.as_ref().map(|_| format!("{:016x}", seed.draw() >> 64)).unwrap_or_default(),
+            lost_at: lost_at.0,
+            attempt: if self.is_unattended() { format!("{:016x}", seed.draw() >> 64) } else { String::new() },
         }
     }
 
@@ -99,29 +131,32 @@ impl LostNode {
         ))
     }
 
-    /// Returns the tasks that may still write a database on shared storage.
-    fn shared_databases<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a Task> {
-        let tasks = self.ids.iter().filter(|_| self.stack.is_none()).flat_map(|id| state.tasks_on(*id));
-        tasks.filter(|task| task.holds_resources() && state.writes_shared_database(task))
+    /// Returns the tasks that may still write a database on shared storage. Only a user can give them up.
+    fn shared_databases<'a>(&self, state: &'a State) -> Vec<&'a Task> {
+        if self.is_unattended() {
+            return Vec::new();
+        }
+        let tasks = self.ids.iter().flat_map(|id| state.tasks_on(*id));
+        tasks.filter(|task| task.holds_resources() && state.writes_shared_database(task)).collect()
     }
 
     /// Returns the change that lets the databases on shared storage start elsewhere.
     pub(super) fn release_databases(&self, state: &State, now: Moment) -> Option<Change> {
         let status = TaskStatus::new(TaskState::Orphaned, now, "node recovered");
         let ended = |task: &Task| ObservedStatus { task: task.id, node: None, status: status.clone() };
-        let all = Vec::from_iter(self.shared_databases(state).map(ended));
+        let all = Vec::from_iter(self.shared_databases(state).into_iter().map(ended));
         (!all.is_empty()).then_some(Change::Report(all))
     }
 
     /// Returns the names of the records whose data services need. Some of them only read it.
     pub(super) fn records(&self, state: &State) -> Vec<String> {
         // An old snapshot of a volume whose backup is now off must not hold up its stack.
-        let is_wanted = |claim: &&DataClaim| self.stack.is_none() || !is_dispensable(state, claim);
+        let is_wanted = |claim: &&DataClaim| !(self.is_unattended() && is_dispensable(state, claim));
         let written = self.claims(state).into_iter().filter(is_wanted).filter_map(|claim| claim.mark.id);
         let read = covered(state).into_values().filter(|it| it.claims.is_empty() && self.ids.contains(&it.claim.node));
         let read = read.filter(|it| self.stack.as_ref().is_none_or(|stack| it.claim.stack == *stack));
         let records = written.chain(read.map(|it| it.id)).filter_map(|id| state.backup_of_data(id));
-        let names: BTreeSet<&String> = records.filter(|it| it.saved_at().is_some()).map(|it| &it.name).collect();
+        let names: BTreeSet<&String> = records.filter(|it| it.has_snapshot()).map(|it| &it.name).collect();
         names.into_iter().cloned().collect()
     }
 }
@@ -135,32 +170,55 @@ pub(super) struct RecoveryDraft<'a> {
     pub(super) now: Moment,
 }
 
+/// Returns whether a job is not stored yet. A plan also contains the restores that are under way.
+fn is_new(job: &pb::BackupJob) -> bool {
+    job.version == 0
+}
+
+/// A slot on the lost node, with the claims that get no restore.
+struct WaitingSlot<'a> {
+    service: &'a Service,
+    number: u32,
+    claims: Vec<&'a DataClaim>,
+}
+
 impl RecoveryDraft<'_> {
-    /// Returns the reply with the restores, and the slots that start on new, empty volumes.
-    pub(super) fn plan(&self, mut seed: Seed) -> (pb::NodeRecovery, Vec<EmptySlot>) {
-        let mut plan = pb::NodeRecovery { node_name: self.node.name.clone(), ..Default::default() };
-        let mut failures = BTreeMap::new();
-        for record in self.node.records(self.state).iter().filter_map(|name| self.state.volume_backup(name)) {
-            let mut claims = self.state.claims().on_source(&record.source);
-            let is_planned = plan.jobs.iter().flat_map(|job| &job.volumes).any(|it| it.backup == record.name);
-            if !is_planned && !claims.any(|it| self.state.is_member(it)) {
-                match self.restore(record, &plan.jobs, Seed::new(seed.draw())) {
-                    Ok(job) => plan.jobs.push(job),
-                    Err(reason) => drop(failures.insert(record.data_id, reason)),
-                }
+    pub(super) fn plan(&self, mut seed: Seed) -> RecoveryPlan {
+        let state = self.state;
+        let mut plan = RecoveryPlan::default();
+        plan.reply.node_name.clone_from(&self.node.name);
+        let failures = self.add_restores(&mut plan.reply.jobs, &mut seed);
+        self.add_remaining(&mut plan, failures);
+        let reply = &mut plan.reply;
+        reply.gaps = plan.gaps.iter().map(ToString::to_string).collect();
+        for service in self.node.shared_databases(state).into_iter().filter_map(|task| state.service(task.service)) {
+            let name = &service.spec.name;
+            reply.notices.push(format!("service {name} starts on another node, with its files on shared storage"));
+            reply.services.push(name.to_string());
+        }
+        reply.notices.extend(self.node.fence_notice(state, self.now));
+        let cause = self.node.cause(state, &mut seed);
+        for job in reply.jobs.iter_mut().filter(|job| is_new(job)) {
+            job.recovery = Some(cause.clone());
+        }
+        plan
+    }
+
+    fn add_restores(&self, jobs: &mut Vec<pb::BackupJob>, seed: &mut Seed) -> PlanFailures {
+        let state = self.state;
+        let mut failures = PlanFailures::new();
+        for record in self.node.records(state).iter().filter_map(|name| state.volume_backup(name)) {
+            let is_planned = jobs.iter().any(|job| job.uses_backup(&record.name));
+            let is_of_cluster_member = state.claims().on_source(&record.source).any(|it| state.is_member(it));
+            if is_planned || is_of_cluster_member {
+                continue;
+            }
+            match self.restore(record, jobs, Seed::new(seed.draw())) {
+                Ok(job) => jobs.push(job),
+                Err(reason) => drop(failures.insert(record.data_id, reason)),
             }
         }
-        let empty = self.add_remaining(&mut plan, failures);
-        let released =
-            Vec::from_iter(self.node.shared_databases(self.state).filter_map(|it| self.state.service(it.service)));
-        for name in released.iter().map(|it| &it.spec.name) {
-            plan.notices.push(format!("service {name} starts on another node, with its files on shared storage"));
-            plan.services.push(name.to_string());
-        }
-        plan.notices.extend(self.node.fence_notice(self.state, self.now));
-        let cause = Some(self.node.cause(self.state, &mut seed));
-        plan.jobs.iter_mut().filter(|job| job.version == 0).for_each(|job| job.recovery.clone_from(&cause));
-        (plan, empty)
+        failures
     }
 
     fn restore(
@@ -175,7 +233,7 @@ impl RecoveryDraft<'_> {
         let draft = RestoreDraft { state, request, found, now, disks, planned };
         let mut job =
             draft.plan(std::slice::from_ref(&record.name), seed).map_err(|error| format!("cannot {error}"))?;
-        if job.version == 0 {
+        if is_new(&job) {
             draft.check_fit(&job)?;
             // The restore ends if one of them returns before the users stop.
             let lost: Vec<_> = self.node.ids.iter().map(|id| id.to_bytes()).collect();
@@ -184,61 +242,83 @@ impl RecoveryDraft<'_> {
         Ok(job)
     }
 
-    /// Adds the slots that get no restore to the plan. Returns those that have lost no files.
-    fn add_remaining(&self, plan: &mut pb::NodeRecovery, mut failures: BTreeMap<u64, String>) -> Vec<EmptySlot> {
-        let state = self.state;
-        let mut slots = BTreeMap::<_, Vec<&DataClaim>>::new();
-        for claim in self.node.claims(state).into_iter().filter(|claim| !self.is_settled_by(&plan.jobs, claim)) {
-            slots.entry((&claim.service, claim.slot)).or_default().push(claim);
-        }
+    /// Adds the slots that get no restore to the plan. Each starts empty, or is a gap.
+    fn add_remaining(&self, plan: &mut RecoveryPlan, mut failures: PlanFailures) {
         let mut told = BTreeSet::new();
-        let mut empty = Vec::new();
-        for ((name, slot), claims) in slots {
-            let (Some(service), Slot::Replica(number)) = (state.service_by_name(name), slot) else { continue };
-            let name = &service.spec.name;
-            let may_lose = |it: &DataClaim| self.node.stack.is_some() && it.is_filled() && is_dispensable(state, it);
-            if let Some(claim) = claims.iter().find(|it| !is_empty(it) && !may_lose(it)) {
-                told.extend(claims.iter().map(|it| data_id(it)));
-                let failure =
-                    claims.iter().find_map(|it| failures.get(&data_id(it)).map(|reason| (it, reason.as_str())));
-                let flag = if service.spec.task.has_slot_data() { format!(" --slot {number}") } else { String::new() };
-                let (claim, reason, cure) = match failure {
-                    Some((claim, reason)) => (claim, reason, "remove this obstacle and repeat the command".to_owned()),
-                    None => {
-                        let before = if state.is_member(claim) { "add a node and " } else { "" };
-                        let cure = format!("{before}give its data up with `skep service start-empty {name}{flag}`");
-                        (claim, self.lack_of_snapshot(claim), cure)
-                    }
-                };
-                let (source, node) = (source_text(&claim.source), &self.node.name);
-                plan.gaps
-                    .push(format!("service {name} keeps waiting for {source}: {reason}; start node {node}, or {cure}"));
-            } else if state.slot(service.id, slot).any(|task| task.is_live()) {
-                let shares = |other: &&DataClaim| {
-                    claims.iter().any(|it| (&it.source, it.mark.id) == (&other.source, other.mark.id))
-                };
-                let partner = plan.jobs.iter().find(|job| left_behind(state, job).iter().any(shares));
-                let slot = EmptySlot { service: service.id, number, partner: partner.map(pb::BackupJob::node_id) };
-                if let Err(reason) = slot.release(state) {
-                    plan.gaps.push(format!("service {name} keeps waiting: {reason}"));
-                    continue;
-                }
-                empty.push(slot);
-                plan.notices.push(match claims.iter().find(|it| !is_empty(it)) {
-                    Some(it) => {
-                        format!("service {name} starts empty, because {} has no backup", source_text(&it.source))
-                    }
-                    None => {
-                        format!("service {name} had no files in {}, and starts empty", source_text(&claims[0].source))
-                    }
-                });
-                plan.services.push(name.to_string());
+        for slot in self.waiting_slots(&plan.reply.jobs) {
+            let has_live_task = self.state.slot(slot.service.id, Slot::Replica(slot.number)).any(Task::is_live);
+            if let Some(needed) = slot.claims.iter().find(|claim| self.has_needed_files(claim)) {
+                told.extend(slot.claims.iter().map(|claim| data_id(claim)));
+                plan.gaps.push(self.gap(&slot, needed, &failures));
+            } else if has_live_task {
+                self.add_empty_start(plan, &slot);
             }
         }
         failures.retain(|id, _| !told.contains(id));
-        plan.gaps.extend(failures.into_values());
-        [&mut plan.gaps, &mut plan.notices, &mut plan.services].into_iter().for_each(Vec::dedup);
-        empty
+        plan.gaps.extend(failures.into_values().map(|fact| RecoveryGap { fact, advice: None }));
+        plan.gaps.dedup();
+        plan.reply.notices.dedup();
+        plan.reply.services.dedup();
+    }
+
+    fn waiting_slots(&self, jobs: &[pb::BackupJob]) -> Vec<WaitingSlot<'_>> {
+        let mut by_slot = BTreeMap::<_, Vec<&DataClaim>>::new();
+        for claim in self.node.claims(self.state).into_iter().filter(|claim| !self.is_settled_by(jobs, claim)) {
+            by_slot.entry((&claim.service, claim.slot)).or_default().push(claim);
+        }
+        let mut slots = Vec::new();
+        for ((name, slot), claims) in by_slot {
+            if let (Some(service), Slot::Replica(number)) = (self.state.service_by_name(name), slot) {
+                slots.push(WaitingSlot { service, number, claims });
+            }
+        }
+        slots
+    }
+
+    /// Returns whether a claim has files that this recovery must not give up.
+    fn has_needed_files(&self, claim: &DataClaim) -> bool {
+        let may_lose = self.node.is_unattended() && claim.is_filled() && is_dispensable(self.state, claim);
+        !is_empty(claim) && !may_lose
+    }
+
+    /// Says why a slot keeps waiting. `needed` is its first claim with files.
+    fn gap(&self, slot: &WaitingSlot<'_>, needed: &DataClaim, failures: &PlanFailures) -> RecoveryGap {
+        let name = &slot.service.spec.name;
+        let failed = slot.claims.iter().find_map(|claim| Some((*claim, failures.get(&data_id(claim))?)));
+        let (claim, reason, cure) = match failed {
+            Some((claim, reason)) => (claim, reason.as_str(), "remove this obstacle and repeat the command".to_owned()),
+            None => {
+                let before = if self.state.is_member(needed) { "add a node and " } else { "" };
+                let has_slot_data = slot.service.spec.task.has_slot_data();
+                let flag = if has_slot_data { format!(" --slot {}", slot.number) } else { String::new() };
+                let cure = format!("{before}give its data up with `skep service start-empty {name}{flag}`");
+                (needed, self.lack_of_snapshot(needed), cure)
+            }
+        };
+        RecoveryGap {
+            fact: format!("service {name} keeps waiting for {}: {reason}", source_text(&claim.source)),
+            advice: Some(format!("start node {}, or {cure}", self.node.name)),
+        }
+    }
+
+    fn add_empty_start(&self, plan: &mut RecoveryPlan, slot: &WaitingSlot<'_>) {
+        let (state, name) = (self.state, &slot.service.spec.name);
+        let is_shared = |other: &&DataClaim| {
+            slot.claims.iter().any(|own| own.source == other.source && own.mark.id == other.mark.id)
+        };
+        let partner = plan.reply.jobs.iter().find(|job| left_behind(state, job).iter().any(is_shared));
+        let empty =
+            EmptySlot { service: slot.service.id, number: slot.number, partner: partner.map(pb::BackupJob::node_id) };
+        if let Err(reason) = empty.release(state) {
+            plan.gaps.push(RecoveryGap { fact: format!("service {name} keeps waiting: {reason}"), advice: None });
+            return;
+        }
+        plan.empty.push(empty);
+        plan.reply.notices.push(match slot.claims.iter().find(|claim| !is_empty(claim)) {
+            Some(claim) => format!("service {name} starts empty, because {} has no backup", source_text(&claim.source)),
+            None => format!("service {name} had no files in {}, and starts empty", source_text(&slot.claims[0].source)),
+        });
+        plan.reply.services.push(name.to_string());
     }
 
     /// Returns whether one of these restores gives a claim new data.
@@ -263,8 +343,11 @@ impl RecoveryDraft<'_> {
 }
 
 impl EmptySlot {
-    /// Returns the changes that give the slot new volumes. It fails if it no longer waits, or no node takes it.
-    pub(super) fn release(&self, state: &State) -> Result<Vec<Change>, String> {
+    /// Returns the changes that give the slot new volumes.
+    ///
+    /// # Errors
+    /// The reason, if the slot no longer waits, or no node takes it.
+    pub fn release(&self, state: &State) -> Result<Vec<Change>, String> {
         let request = pb::RebindDataRequest {
             choice: pb::DataChoice::StartEmpty.into(),
             slot: self.number,

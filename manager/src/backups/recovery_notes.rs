@@ -9,7 +9,6 @@ use skep_proto::model::{Moment, NodeState};
 use skep_proto::pb::{self, BackupJobPhase as Phase, RecoveryStage as Stage};
 
 use super::choice::short_id;
-use super::removal::CANCELLED;
 use super::restored::utc_time;
 use super::unattended::{Decision, Hold, LostStack, MANAGERS_MIN};
 use crate::requests::Handover;
@@ -18,7 +17,13 @@ use crate::store::State;
 /// An ended recovery is listed for this time.
 pub(super) const SHOWN: Duration = Duration::from_secs(3_600);
 
-fn note(stack: &str, node: &str, stage: Stage, (text, advice): (String, String)) -> pb::RecoveryNote {
+/// The two sentences of a note.
+struct NoteTexts {
+    text: String,
+    advice: String,
+}
+
+fn note(stack: &str, node: &str, stage: Stage, NoteTexts { text, advice }: NoteTexts) -> pb::RecoveryNote {
     let (stack, node_name) = (stack.to_owned(), node.to_owned());
     pb::RecoveryNote { stack, node_name, stage: stage.into(), services: Vec::new(), text, advice }
 }
@@ -27,25 +32,20 @@ fn note(stack: &str, node: &str, stage: Stage, (text, advice): (String, String))
 pub(super) fn of_waiting(
     state: &State,
     lost: &LostStack<'_>,
-    (decision, failure): (&Decision, Option<&str>),
+    decision: &Decision,
+    failure: Option<&str>,
     now: Moment,
 ) -> Option<pb::RecoveryNote> {
     let node = &lost.node.description.hostname;
     let scheduled = |when: String| {
         let text = format!("node {node} is down; {when}, the data returns elsewhere without its newest writes");
-        (
-            Stage::Scheduled,
-            (
-                text,
-                format!(
-                    "`skep node update --availability pause {node}` prevents this; make it `active` when it is back"
-                ),
-            ),
-        )
+        let advice =
+            format!("`skep node update --availability pause {node}` prevents this; make it `active` when it is back");
+        (Stage::Scheduled, NoteTexts { text, advice })
     };
     let held = |reason: &str, way: &str| {
         let text = format!("the data of node {node} does not return by itself, because {reason}");
-        (Stage::Held, (text, format!("{way}start the node, or run `skep node recover {node}`")))
+        (Stage::Held, NoteTexts { text, advice: format!("{way}start the node, or run `skep node recover {node}`") })
     };
     let (stage, texts) = match (decision, failure) {
         (Decision::Running | Decision::Held(Hold::Withdrawn), _) => return None,
@@ -61,47 +61,67 @@ pub(super) fn of_waiting(
     Some(pb::RecoveryNote { services, ..note(lost.name, node, stage, texts) })
 }
 
+/// The data of one stack in one outage of a node.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct StackOutage<'a> {
+    stack: &'a str,
+    node: &'a str,
+    lost_at: u64,
+}
+
 /// Returns one note for each stack and node that restores are recovering, or have lately recovered.
 pub(super) fn of_jobs(state: &State, done_bytes: impl Fn(&str) -> u64, now: Moment) -> Vec<pb::RecoveryNote> {
-    let mut groups = BTreeMap::<_, Vec<&pb::BackupJob>>::new();
+    let mut outages = BTreeMap::<StackOutage<'_>, Vec<&pb::BackupJob>>::new();
     for job in state.backup_jobs().filter(|job| !job.has_ended() || now < Moment(job.ended_at) + SHOWN) {
         let Some(cause) = &job.recovery else { continue };
         let record = job.volumes.first().and_then(|it| state.volume_backup(&it.backup));
         let stack = record.map_or("", |it| it.stack.as_str());
-        groups.entry((stack, cause.node_name.as_str(), cause.lost_at)).or_default().push(job);
+        outages.entry(StackOutage { stack, node: &cause.node_name, lost_at: cause.lost_at }).or_default().push(job);
     }
-    let of_group = |((stack, node, lost_at), mut jobs): ((&str, &str, u64), Vec<&pb::BackupJob>)| {
-        // A later attempt takes the place of a failed one.
-        let all = jobs.clone();
-        jobs.retain(|job| {
-            !all.iter().any(|it| it.version > job.version && it.volumes[0].backup == job.volumes[0].backup)
-        });
-        let (stage, texts) = if jobs.iter().any(|job| !job.has_ended()) {
-            jobs.retain(|job| !job.has_ended());
-            (Stage::Running, progress(&jobs, &done_bytes))
-        } else if let Some(failed) = jobs.iter().find(|job| job.phase() == Phase::Failed) {
-            let is_up = state.nodes().any(|it| it.description.hostname == node && it.status.state != NodeState::Down);
-            let advice = format!("start the node, or remove the cause and run `skep node recover {node}`");
-            let text = format!("the recovery of {} has failed: {}", Handover::Restore(failed).subject(), failed.error);
-            (!is_up && failed.attempt().is_none() && failed.error != CANCELLED)
-                .then_some((Stage::Held, (text, advice)))?
-        } else {
-            // A user who has run the command has read this already.
-            jobs.iter().any(|job| job.attempt().is_some()).then(|| (Stage::Done, loss(&jobs, lost_at)))?
-        };
-        let services = jobs.iter().flat_map(|job| job.services.clone()).collect();
-        Some(pb::RecoveryNote { services, ..note(stack, node, stage, texts) })
+    outages.iter().filter_map(|(outage, jobs)| of_outage(state, outage, jobs, &done_bytes)).collect()
+}
+
+fn of_outage(
+    state: &State,
+    outage: &StackOutage<'_>,
+    all: &[&pb::BackupJob],
+    done_bytes: impl Fn(&str) -> u64,
+) -> Option<pb::RecoveryNote> {
+    let StackOutage { stack, node, lost_at } = *outage;
+    // A later attempt takes the place of a failed one.
+    let is_repeated = |job: &pb::BackupJob| {
+        all.iter().any(|later| later.version > job.version && later.volumes[0].backup == job.volumes[0].backup)
     };
-    groups.into_iter().filter_map(of_group).collect()
+    let mut jobs = Vec::from_iter(all.iter().copied().filter(|job| !is_repeated(job)));
+    let (stage, texts) = if jobs.iter().any(|job| !job.has_ended()) {
+        jobs.retain(|job| !job.has_ended());
+        (Stage::Running, progress(&jobs, done_bytes))
+    } else if let Some(failed) = jobs.iter().find(|job| job.phase() == Phase::Failed) {
+        let is_back = state.nodes().any(|it| it.description.hostname == node && it.status.state != NodeState::Down);
+        // `of_waiting` tells about the leader's own attempts.
+        if is_back || failed.attempt().is_some() || failed.has_failed_for(pb::BackupFailure::Cancelled) {
+            return None;
+        }
+        let advice = format!("start the node, or remove the cause and run `skep node recover {node}`");
+        let text = format!("the recovery of {} has failed: {}", Handover::Restore(failed).subject(), failed.error);
+        (Stage::Held, NoteTexts { text, advice })
+    } else if jobs.iter().any(|job| job.attempt().is_some()) {
+        (Stage::Done, loss(&jobs, lost_at))
+    } else {
+        // A user who has run the command has read this already.
+        return None;
+    };
+    let services = jobs.iter().flat_map(|job| job.services.clone()).collect();
+    Some(pb::RecoveryNote { services, ..note(stack, node, stage, texts) })
 }
 
 /// Returns what a plan of the leader gives up.
 pub(super) fn of_plan(stack: &str, plan: &pb::NodeRecovery, lost_at: Moment) -> pb::RecoveryNote {
-    let (mut text, advice) = loss(&Vec::from_iter(&plan.jobs), lost_at.0);
+    let mut texts = loss(&Vec::from_iter(&plan.jobs), lost_at.0);
     if plan.jobs.is_empty() {
-        text = plan.notices.join("; ");
+        texts.text = plan.notices.join("; ");
     }
-    pb::RecoveryNote { services: plan.services.clone(), ..note(stack, &plan.node_name, Stage::Done, (text, advice)) }
+    pb::RecoveryNote { services: plan.services.clone(), ..note(stack, &plan.node_name, Stage::Done, texts) }
 }
 
 /// Adds a note on an ended recovery. A stack has only one for each node.
@@ -112,17 +132,19 @@ pub(super) fn add_done(notes: &mut Vec<pb::RecoveryNote>, new: &pb::RecoveryNote
     }
 }
 
-fn progress(jobs: &[&pb::BackupJob], done_bytes: impl Fn(&str) -> u64) -> (String, String) {
+fn progress(jobs: &[&pb::BackupJob], done_bytes: impl Fn(&str) -> u64) -> NoteTexts {
     let part = |job: &&pb::BackupJob| {
         let done = if job.phase() > Phase::Running { job.total_bytes } else { done_bytes(&job.id) };
         let percent = (done.saturating_mul(100) / job.total_bytes.max(1)).min(100);
         format!("{} on node {} ({percent}%)", Handover::Restore(job).subject(), job.node_name)
     };
     let text = format!("waits for the recovery of {}", Vec::from_iter(jobs.iter().map(part)).join(" and "));
-    (text, format!("`skep volume snapshot restore --cancel {}` ends it", jobs[0].volumes[0].volume.escape_debug()))
+    let advice =
+        format!("`skep volume snapshot restore --cancel {}` ends it", jobs[0].volumes[0].volume.escape_debug());
+    NoteTexts { text, advice }
 }
 
-fn loss(jobs: &[&pb::BackupJob], lost_at: u64) -> (String, String) {
+fn loss(jobs: &[&pb::BackupJob], lost_at: u64) -> NoteTexts {
     let part = |(job, volume): (&pb::BackupJob, &pb::BackupJobVolume)| {
         let pb::JobRepository { snapshot, saved_at, .. } = volume.repositories.first()?;
         let (id, from, to) = (short_id(snapshot), utc_time(*saved_at), utc_time(lost_at.max(*saved_at)));
@@ -133,15 +155,18 @@ fn loss(jobs: &[&pb::BackupJob], lost_at: u64) -> (String, String) {
     };
     let volumes = jobs.iter().flat_map(|job| job.volumes.iter().map(move |it| (*job, it)));
     let advice = "the lost machine keeps its copy, with any later writes; this note ends after an hour".to_owned();
-    (Vec::from_iter(volumes.filter_map(part)).join("; "), advice)
+    NoteTexts { text: Vec::from_iter(volumes.filter_map(part)).join("; "), advice }
 }
 
 /// Returns a note for each stack with the label, if the loss of a manager would leave no leader.
 pub(super) fn of_few_managers(state: &State) -> Vec<pb::RecoveryNote> {
-    let services = state.services().take_while(|_| state.managers().count() < MANAGERS_MIN);
-    let asking = services.filter(|it| recover_after(&it.spec.labels).is_some());
+    if state.managers().count() >= MANAGERS_MIN {
+        return Vec::new();
+    }
+    let asking = state.services().filter(|it| recover_after(&it.spec.labels).is_some());
     let text = "the swarm has fewer than three managers, so the loss of one stops its services with data";
     let advice = "add nodes and run `skep node promote NODE`, or remove `recover_after`";
     let stacks = BTreeSet::from_iter(asking.filter_map(|it| stack_of(&it.spec.labels)));
-    stacks.into_iter().map(|stack| note(stack, "", Stage::Held, (text.to_owned(), advice.to_owned()))).collect()
+    let texts = || NoteTexts { text: text.to_owned(), advice: advice.to_owned() };
+    stacks.into_iter().map(|stack| note(stack, "", Stage::Held, texts())).collect()
 }

@@ -6,6 +6,7 @@ use skep_proto::model::{Moment, Seed};
 use skep_proto::pb::{self, BackupJobKind, BackupJobPhase};
 
 use super::choice::short_id;
+use super::job_end::JobEnd;
 use super::jobs::ended;
 use super::schedule::check_job;
 use super::{SnapshotError, targets};
@@ -13,9 +14,6 @@ use crate::store::{Change, State};
 
 /// A removal needs this many characters of an id, so that a slip finds no other snapshot.
 const ID_CHARS_MIN: usize = 8;
-
-/// The error of a restore that a user has ended.
-pub(super) const CANCELLED: &str = "a user has cancelled the restore";
 
 /// Returns one job for each repository with one of these snapshots.
 pub(super) fn removal_jobs(
@@ -60,8 +58,8 @@ pub(super) fn cancellation(state: &State, names: &[String], now: Moment) -> Resu
     let mut changes = Vec::new();
     for job in state.backup_jobs().filter(|it| it.kind() == BackupJobKind::Restore) {
         if job.phase() < BackupJobPhase::Installing && job.volumes.iter().any(|it| names.contains(&it.backup)) {
-            let error = CANCELLED.to_owned();
-            changes.extend(ended(state, pb::BackupJob { error, notices: Vec::new(), ..job.clone() }, now));
+            let cancelled = pb::BackupJob { notices: Vec::new(), ..JobEnd::Cancelled.applied_to(job) };
+            changes.extend(ended(state, cancelled, now));
         }
     }
     if changes.is_empty() {

@@ -11,10 +11,9 @@ use skep_proto::pb::{self, BackupJobKind};
 
 use super::choice::{self, moment};
 use super::coverage::anonymous_labels;
+use super::job_end::JobEnd;
 use super::jobs::{job_repository, new_job};
-use super::rebind::{
-    arriving_slots, check_arrivals, data_id, is_dispensable, left_behind, moving_volume, other_data, rebound,
-};
+use super::rebind::{arriving_slots, check_arrivals, data_id, is_dispensable, left_behind, other_data, rebound};
 use super::restored::{time_notice, utc_time};
 use super::{SnapshotError, host_paths, sources};
 use crate::data::mark_on;
@@ -37,15 +36,44 @@ fn unowned() -> (String, String) {
     (UNOWNED.to_owned(), String::new())
 }
 
+/// Returns whether two restores write the same volume, or bring back the same data.
+fn overlaps(job: &pb::BackupJob, other: &pb::BackupJob) -> bool {
+    let is_same = |own: &pb::BackupJobVolume, theirs: &pb::BackupJobVolume| {
+        own.source == theirs.source && (own.backup == theirs.backup || job.node == other.node)
+    };
+    job.volumes.iter().any(|own| other.volumes.iter().any(|theirs| is_same(own, theirs)))
+}
+
+/// Orders the nodes for a restore. The smallest rank is the best, and each field outweighs those after it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RestoreRank<Shortage> {
+    lacks_replaced_data: bool,
+    lacks_room_for_tasks: bool,
+    disk_shortage: Shortage,
+    other_restores: usize,
+}
+
 impl RestoreDraft<'_> {
+    /// Returns whether the request is a part of `skep restore --from`, which places the tasks later.
+    pub(super) fn is_of_whole_swarm(&self) -> bool {
+        self.request.ignores_placement
+    }
+
+    /// Returns whether the request replaces the volume of the snapshot, and names no other one.
+    pub(super) fn is_in_place(&self) -> bool {
+        self.request.name.is_empty()
+    }
+
     /// Returns a new job, or the same one if it is under way. `names` are the records that the request means.
     pub(super) fn plan(&self, names: &[String], mut seed: Seed) -> Result<pb::BackupJob, SnapshotError> {
         let selector = self.request.snapshot.clone().unwrap_or_default();
         let refused = |reason: String| SnapshotError::Refused(format!("restore volume {}: {reason}", selector.volume));
-        let first = choice::snapshot(self.state, &selector, names, self.found, self.request.name.is_empty())?;
+        let first = choice::snapshot(self.state, &selector, names, self.found, self.is_in_place())?;
         let mut job = self.best_job(first, &mut seed).map_err(refused)?;
         // The restore of a whole swarm has asked about such a target itself.
-        if let Some(name) = self.unread_targets(&job).first().filter(|_| !self.request.ignores_placement) {
+        if !self.is_of_whole_swarm()
+            && let Some(name) = self.unread_targets(&job).first()
+        {
             return Err(refused(format!(
                 "target {name} does not list its snapshots, and one of them may be closer to the given time; try \
                  again, or add `--target {}` for the one of {}",
@@ -54,11 +82,8 @@ impl RestoreDraft<'_> {
             )));
         }
         job.notices.extend(self.consequences(&job));
-        let overlaps = |a: &pb::BackupJobVolume, other: &pb::BackupJob| {
-            other.volumes.iter().any(|b| a.source == b.source && (a.backup == b.backup || other.node == job.node))
-        };
         let mut open = self.state.backup_jobs().filter(|it| it.kind() == BackupJobKind::Restore && !it.has_ended());
-        let Some(other) = open.find(|other| job.volumes.iter().any(|it| overlaps(it, other))) else { return Ok(job) };
+        let Some(other) = open.find(|other| overlaps(&job, other)) else { return Ok(job) };
         let is_same = other.volumes.iter().flat_map(|it| &it.repositories).any(|it| it.snapshot == first.id);
         if is_same && (self.request.to.is_empty() || other.node == job.node) {
             return Ok(other.clone());
@@ -77,7 +102,12 @@ impl RestoreDraft<'_> {
             let is_home = job.volumes.iter().flat_map(|it| rebound(self.state, node, it)).any(is_here);
             let beside = || self.planned.iter().filter(|it| it.node == job.node);
             let bytes = beside().chain([job]).map(|it| it.total_bytes).fold(0, u64::saturating_add);
-            (!is_home, self.check_fit(job).is_err(), self.disks.shortage(node, bytes), beside().count())
+            RestoreRank {
+                lacks_replaced_data: !is_home,
+                lacks_room_for_tasks: self.check_fit(job).is_err(),
+                disk_shortage: self.disks.shortage(node, bytes),
+                other_restores: beside().count(),
+            }
         };
         let reason = refusals.into_iter().find_map(Result::err);
         jobs.into_iter()
@@ -134,7 +164,7 @@ impl RestoreDraft<'_> {
         let mut holders = state.data_holders(name).filter_map(|(id, _)| state.node(id));
         let reported = holders.find_map(|node| Some((node.id, mark_on(node, name)?.id?)));
         let copy = claim.and_then(|it| Some((it.node, it.mark.id?))).or(reported);
-        let Some((node, id)) = copy.filter(|_| self.request.replaces) else { return Ok(None) };
+        let (Some((node, id)), true) = (copy, self.request.replaces) else { return Ok(None) };
         if *name == record.source {
             return Err(format!("the snapshot is of volume {name} itself; leave out --as and --replace"));
         }
@@ -173,7 +203,7 @@ impl RestoreDraft<'_> {
         let state = self.state;
         let host = &node.description.hostname;
         let mut job = new_job(state, BackupJobKind::Restore, node.id, self.now, seed);
-        if self.request.name.is_empty() {
+        if self.is_in_place() {
             self.add_moment(&mut job, first)?;
             self.add_lost_data(&mut job)?;
         } else {
@@ -192,7 +222,7 @@ impl RestoreDraft<'_> {
         for service in claims.filter_map(|claim| state.claimant(claim)) {
             let name = &service.spec.name;
             let can_run = node.accepts_tasks() && service.spec.task.placement.allows(node);
-            if !can_run && !self.request.ignores_placement {
+            if !can_run && !self.is_of_whole_swarm() {
                 return Err(format!(
                     "node {host} takes no task of service {name}; see `skep node ls` and its constraints"
                 ));
@@ -200,10 +230,13 @@ impl RestoreDraft<'_> {
             names.insert(name.to_string());
         }
         job.services = names.into_iter().collect();
-        if !self.request.ignores_placement {
+        if !self.is_of_whole_swarm() {
             check_arrivals(state, &job, node)?;
         }
-        moving_volume(state, &job).map_or(Ok(job), Err)
+        match JobEnd::of_move(state, &job) {
+            Some(obstacle) => Err(obstacle.to_string()),
+            None => Ok(job),
+        }
     }
 
     fn add_moment(&self, job: &mut pb::BackupJob, first: &pb::VolumeSnapshot) -> Result<(), String> {
@@ -232,7 +265,7 @@ impl RestoreDraft<'_> {
                 continue;
             }
             // The restore of a whole swarm chooses the time and the target of each moment itself.
-            if self.request.ignores_placement {
+            if self.is_of_whole_swarm() {
                 continue;
             }
             let record = claim.mark.id.and_then(|id| state.backup_of_data(id));
@@ -255,14 +288,14 @@ impl RestoreDraft<'_> {
         }
         let record = self.record(snapshot)?;
         // The restore of a whole swarm names a target only to choose the moment.
-        let uses_others = self.request.ignores_placement || self.request.snapshot.iter().all(|it| it.target.is_empty());
+        let uses_others = self.is_of_whole_swarm() || self.request.snapshot.iter().all(|it| it.target.is_empty());
         let places =
             sources::places(self.state, snapshot, self.found, uses_others).or(Err("its target was removed"))?;
         let mut volume = match self.replaced_record(snapshot)? {
             Some(replaced) => self.replacement(job, &replaced)?,
             None => self.new_volume()?,
         };
-        if self.request.name.is_empty() && !record.stack.is_empty() && record.volume.contains(':') {
+        if self.is_in_place() && !record.stack.is_empty() && record.volume.contains(':') {
             volume.labels.insert(NAMESPACE_LABEL.to_owned(), record.stack.clone());
         }
         let mut notice = time_notice(&volume.volume, snapshot, self.now);

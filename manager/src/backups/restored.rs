@@ -44,8 +44,11 @@ pub fn is_time_notice(notice: &str, snapshot: &pb::VolumeSnapshot) -> bool {
 
 /// Names the last snapshot with files before an empty one.
 fn empty_notice(chosen: &pb::VolumeSnapshot, listed: &[pb::VolumeSnapshot]) -> Option<String> {
+    if chosen.files > 0 {
+        return None;
+    }
     let earlier = listed.iter().filter(|it| it.backup == chosen.backup && it.order() < chosen.order() && it.files > 0);
-    let last = earlier.max_by_key(|it| it.order()).filter(|_| chosen.files == 0)?;
+    let last = earlier.max_by_key(|it| it.order())?;
     Some(format!(
         "volume {} had no files at that time; its last earlier snapshot with files is {} of {}",
         chosen.volume,
@@ -60,7 +63,7 @@ impl RestoreDraft<'_> {
         let chosen = snapshots_of_job(job, &self.found.snapshots);
         let mut notices: Vec<_> = chosen.iter().filter_map(|it| empty_notice(it, &self.found.snapshots)).collect();
         // The restore of a whole swarm runs the steps itself.
-        if self.request.name.is_empty() && !self.request.ignores_placement {
+        if self.is_in_place() && !self.is_of_whole_swarm() {
             notices.extend(missed_steps(self.state, &chosen).into_keys().map(|name| {
                 format!(
                     "the restored data is older than the last run of job {name}; unless you are undoing that run, \

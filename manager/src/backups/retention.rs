@@ -27,7 +27,10 @@ fn next_keep(record: &pb::VolumeBackup, written: &WrittenKeeps, may_shorten: imp
     let wish = wishes.reduce(Retention::union).unwrap_or(Retention::STANDARD);
     let is_chosen =
         written.iter().any(|(name, text)| record.written_keeps.get(name) != Some(text) && may_shorten(name));
-    written_keep(&record.settings).filter(|_| !is_chosen).map_or(wish, |stored| stored.union(wish))
+    match written_keep(&record.settings) {
+        Some(stored) if !is_chosen => stored.union(wish),
+        _ => wish,
+    }
 }
 
 fn written_by<'a>(users: impl Iterator<Item = (&'a ServiceSpec, &'a str)>) -> WrittenKeeps {
@@ -95,7 +98,7 @@ pub(crate) struct KeepPlan<'a> {
 
 impl KeepPlan<'_> {
     /// Returns a notice if the change shortens the retention of the source at a path of `spec`.
-    pub(super) fn shortening(self, state: &State, (source, path): (&str, &str), spec: &ServiceSpec) -> Option<String> {
+    pub(super) fn shortening(self, state: &State, source: &str, path: &str, spec: &ServiceSpec) -> Option<String> {
         let unknown = pb::VolumeBackup::default();
         let mut records = state.volume_backups().filter(|it| it.source == source && present_on(state, it).is_some());
         let record = records.next().unwrap_or(&unknown);
@@ -110,11 +113,15 @@ impl KeepPlan<'_> {
         });
         written.extend(written_by(users.into_iter()));
         let keep = next_keep(record, &written, |_| !self.is_rollback);
-        let longer = written_keep(&record.settings).filter(|stored| stored.union(keep) != keep);
-        let subject = source_text(source);
-        longer.filter(|_| record.saved_at().is_some()).map(|stored| {
-            format!("{subject} keeps fewer snapshots ({keep} instead of {stored}); the others expire with its next one")
-        })
+        let stored = written_keep(&record.settings)?;
+        let is_shorter = stored.union(keep) != keep;
+        if !is_shorter || !record.has_snapshot() {
+            return None;
+        }
+        Some(format!(
+            "{} keeps fewer snapshots ({keep} instead of {stored}); the others expire with its next one",
+            source_text(source)
+        ))
     }
 }
 
@@ -124,7 +131,7 @@ pub(crate) fn shortening_notices(state: &State, service: &Service) -> Vec<String
     let mounts = DataView::of_spec(state, service.id, spec).written_targets();
     let notice = |source: &str, path: &str| {
         let plan = KeepPlan { specs: &[], is_rollback: is_rolled_back(state, service) };
-        plan.shortening(state, (source, path), spec)
+        plan.shortening(state, source, path, spec)
     };
     let with_keep = mounts.filter(|(_, path)| written_keep(policy_text(&spec.labels, path)).is_some());
     with_keep.filter_map(|(mount, path)| notice(&mount.source, path)).collect()

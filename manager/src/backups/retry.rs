@@ -8,6 +8,7 @@ use std::time::Duration;
 use skep_common::duration::go_duration;
 use skep_common::terminal::quote;
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, PAUSE_MAX, policy_label};
+use skep_proto::model::repository::RepositoryState;
 use skep_proto::model::{Moment, NodeId, NodeState};
 use skep_proto::pb;
 
@@ -41,7 +42,7 @@ enum LastAttempt {
 impl LastAttempt {
     fn of(status: &pb::RepositoryStatus, policy: &BackupPolicy) -> Self {
         let pauses = policy.mode == CaptureMode::Pause;
-        if status.failures == 0 {
+        if !status.has_failures() {
             Self::Succeeded
         } else if pauses && Duration::from_millis(status.pause_ms) >= policy.max_pause * 9 / 10 {
             Self::Overran
@@ -55,9 +56,11 @@ impl LastAttempt {
 
 /// Returns whether the schedule or a retry asks for a snapshot.
 pub(super) fn is_due(status: &pb::RepositoryStatus, policy: &BackupPolicy, now: Moment) -> bool {
-    let tried_at = Moment(status.tried_at);
+    let (RepositoryState::Saved { tried_at } | RepositoryState::Failing { tried_at, .. }) = status.state() else {
+        return true;
+    };
     // A time in the future comes from a leader with a wrong clock.
-    if status.tried_at == 0 || tried_at > now + RETRY_DELAY {
+    if tried_at > now + RETRY_DELAY {
         return true;
     }
     let scheduled = policy.next_after(tried_at);
@@ -106,7 +109,8 @@ pub(super) fn show_outage(state: &State, copy: &CoveredCopy<'_>, status: &mut pb
 /// Returns the commands that give a volume its snapshot, if its pause is too long.
 pub(super) fn pause_advice(copy: &CoveredCopy<'_>, volume: &str, status: &pb::RepositoryStatus) -> Option<String> {
     let needed = Duration::from_millis(status.needed_pause_ms);
-    if status.failures == 0 || copy.policy.mode != CaptureMode::Pause || needed < copy.policy.max_pause {
+    let needs_longer_pause = copy.policy.mode == CaptureMode::Pause && needed >= copy.policy.max_pause;
+    if !status.has_failures() || !needs_longer_pause {
         return None;
     }
     let without_pause = "set `tar_command` for a database or `mode: live` for other files in x-skep.backup";

@@ -6,7 +6,7 @@ use skep_proto::chain::chain;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{BackupService, automatic, jobs, schedule};
+use super::{BackupService, advance_jobs, automatic, schedule, start_due_jobs};
 use crate::store::{ProposeError, Store, Transaction};
 use crate::sys;
 
@@ -50,14 +50,14 @@ async fn advance_backups(store: &Store) {
         let transactions: Vec<Transaction> = {
             let state = store.read();
             let at = sys::now();
-            let mut steps = jobs::advance(&state, at, &link.silent_jobs(&state));
+            let mut steps = advance_jobs(&state, at, &link.silent_jobs(&state));
             let target = automatic::plan(&state, at, sys::seed(), sys::seed());
             if steps.is_empty() && !target.is_empty() {
                 steps.push(target);
             }
             let began = Instant::now();
             if steps.is_empty() && began >= next_scan {
-                steps = schedule::plan(&state, at, check_period, sys::seed());
+                steps = start_due_jobs(&state, at, check_period, sys::seed());
                 next_scan = began + began.elapsed() * REST_FACTOR;
             }
             steps.into_iter().take(TRANSACTIONS_MAX).map(|changes| Transaction { changes, at }).collect()

@@ -18,7 +18,7 @@ use skep_proto::pb::{self, BackupJobKind, BackupJobPhase as Phase, SnapshotCause
 use super::automatic;
 use super::choice::short_id;
 use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, late_record};
-use super::jobs::{new_job, put};
+use super::jobs::{has_open_job, new_job, put};
 use super::retention::with_keep;
 use super::schedule::destination;
 use crate::data::DataView;
@@ -71,9 +71,8 @@ impl SafetyDraft<'_, '_> {
     fn volume(&self, record: &pb::VolumeBackup, node: NodeId) -> pb::BackupJobVolume {
         let copy = self.copy(record);
         let stored: BackupPolicy = record.settings.parse().unwrap_or_default();
-        let is_used = |it: &&pb::RepositoryStatus| match record.protected_since {
-            0 => stored.uses(&it.target) && !it.holds_target,
-            _ => it.wanted_since > 0,
+        let is_used = |it: &&pb::RepositoryStatus| {
+            if record.is_protected() { it.is_wanted() } else { stored.uses(&it.target) && !it.holds_target }
         };
         // The id stays empty unless the node stores a snapshot.
         let place =
@@ -82,7 +81,7 @@ impl SafetyDraft<'_, '_> {
         statuses.retain(|it| !automatic::is_dormant(self.state, &it.target));
         // The targets get a snapshot together, so one that fails would delay the others.
         prefer(&mut statuses, |it| {
-            it.failures == 0 && self.state.backup_target(&it.target).is_some_and(|it| it.is_active())
+            !it.has_failures() && self.state.backup_target(&it.target).is_some_and(|it| it.is_active())
         });
         pb::BackupJobVolume {
             backup: record.name.clone(),
@@ -132,7 +131,7 @@ pub(super) fn plan<'a>(
 ) -> Vec<Vec<Change>> {
     // The records do not count this as a failure, because the target may only be slow.
     let given_up = |job: &pb::BackupJob| put(pb::BackupJob { ended_at: now.0, ..job.in_phase(Phase::Failed) });
-    let late = state.backup_jobs().filter(|it| !it.has_ended() && (1..=now.0).contains(&it.awaited_until));
+    let late = state.backup_jobs().filter(|it| !it.has_ended() && it.deadline().is_some_and(|at| at <= now));
     let mut transactions: Vec<Vec<Change>> = late.map(given_up).collect();
     let draft = SafetyDraft { state, copies, cause: Cause::Job, now };
     let waiting: BTreeSet<_> = state.unassigned().map(|((service, _), _)| service).collect();
@@ -157,13 +156,16 @@ pub(super) fn plan<'a>(
 
 /// Returns the change that gives a snapshot before a job more time, or that lets the job start beside its upload.
 pub(super) fn after_progress(state: &State, report: &pb::BackupJobReport, has_moved: bool, now: Moment) -> Vec<Change> {
-    let is_awaited = |job: &&pb::BackupJob| job.cause() == Cause::Job && job.is_active() && job.awaited_until > now.0;
-    let Some(job) = state.backup_job(&report.id).filter(is_awaited) else { return Vec::new() };
-    let is_running_out = Moment(job.awaited_until) < now + SNAPSHOT_WAIT_MAX * 2 / 3;
-    match (report.is_moment_fixed, has_moved && is_running_out) {
-        (true, _) => put(pb::BackupJob { awaited_until: 0, ..job.clone() }),
-        (false, true) => put(pb::BackupJob { awaited_until: (now + SNAPSHOT_WAIT_MAX).0, ..job.clone() }),
-        (false, false) => Vec::new(),
+    let Some(job) = state.backup_job(&report.id) else { return Vec::new() };
+    let Some(deadline) = job.deadline() else { return Vec::new() };
+    let is_awaited = job.cause() == Cause::Job && job.is_active() && deadline > now;
+    let is_running_out = deadline < now + SNAPSHOT_WAIT_MAX * 2 / 3;
+    if is_awaited && report.is_moment_fixed {
+        put(pb::BackupJob { awaited_until: 0, ..job.clone() })
+    } else if is_awaited && has_moved && is_running_out {
+        put(pb::BackupJob { awaited_until: (now + SNAPSHOT_WAIT_MAX).0, ..job.clone() })
+    } else {
+        Vec::new()
     }
 }
 
@@ -182,9 +184,9 @@ pub(super) fn of_lost_copy(
 
 /// Returns the node of a named volume that gets no scheduled snapshots only because no service uses it.
 fn unused_on<'a>(state: &'a State, record: &pb::VolumeBackup) -> Option<&'a Node> {
-    let is_unused = record.protected_since == 0 && state.data_users(&record.source).all(|it| it.removing);
-    present_on(state, record)
-        .filter(|_| is_unused && !is_off(record) && ImageVolumeSource::parse(&record.source).is_none())
+    let is_unused = !record.is_protected() && state.data_users(&record.source).all(|it| it.removing);
+    let is_named = ImageVolumeSource::parse(&record.source).is_none();
+    if is_unused && is_named && !is_off(record) { present_on(state, record) } else { None }
 }
 
 /// Returns one last snapshot for the volumes that a service has left, once their tasks have ended.
@@ -197,11 +199,9 @@ pub(super) fn after_leaving(state: &State, now: Moment, seed: &mut Seed) -> Vec<
         let view = DataView::of_spec(state, service.id, &service.spec);
         let tasks = || state.tasks_on(node.id).filter(|it| view.is_mounted_by(it, &record.source));
         let tried_at = Moment(record.repositories.iter().map(|it| it.tried_at).max().unwrap_or(0));
-        let mut open = state.backup_jobs().filter(|it| !it.has_ended()).flat_map(|it| &it.volumes);
-        if tasks().any(|it| it.status.applied_at > tried_at && it.status.applied_at <= now)
-            && !tasks().any(|it| it.holds_resources())
-            && !open.any(|it| it.backup == record.name)
-        {
+        let has_run_since = tasks().any(|it| it.status.applied_at > tried_at && it.status.applied_at <= now);
+        let may_still_write = tasks().any(|it| it.holds_resources());
+        if has_run_since && !may_still_write && !has_open_job(state, &record.name) {
             due.entry((node.id, &claim.service)).or_default().push(record);
         }
     }
@@ -237,7 +237,7 @@ pub(super) fn of_unused(
             volume.repositories.retain(|it| target.is_empty() || it.target_name() == target);
         }
         job.volumes.retain(|it| !it.repositories.is_empty());
-        if job.volumes.iter().any(|it| it.backup == record.name) {
+        if job.uses_backup(&record.name) {
             jobs.push(job);
         }
     }
@@ -250,7 +250,7 @@ pub(crate) fn before_jobs_of(state: &State, stack: &str) -> Vec<pb::SafetySnapsh
     let Some(deploy) = revisions.rfind(|it| it.origin() == pb::StackOrigin::Deploy) else { return Vec::new() };
     let is_own = |name: &String| state.service_by_name(name).is_some_and(|it| stack_of(&it.spec.labels) == Some(stack));
     let jobs = state.backup_jobs().filter(|it| it.cause() == Cause::Job && it.started_at >= deploy.created_at);
-    let jobs = jobs.filter(|it| (it.has_ended() || it.awaited_until == 0) && it.services.iter().any(is_own));
+    let jobs = jobs.filter(|it| (it.has_ended() || it.deadline().is_none()) && it.services.iter().any(is_own));
     jobs.map(|job| if job.has_ended() { outcome(state, job) } else { upload(job) }).collect()
 }
 
@@ -284,35 +284,44 @@ pub(super) fn before_restore(
     if ordered.iter().any(|it| !it.has_ended()) {
         return ControlFlow::Break(Vec::new());
     }
-    let uses = |job: &pb::BackupJob, name: &str| job.volumes.iter().any(|it| it.backup == name);
-    let notices = || {
-        let mut skipped: Vec<_> = replaced(state, restore).into_values().flatten().collect();
-        skipped.retain(|record| !is_off(record) && !ordered.iter().any(|job| uses(job, &record.name)));
-        let texts = skipped.into_iter().map(|record| {
-            let volume = record.volume.escape_debug();
-            format!("volume {volume} gets no snapshot before the restore, because none of its targets can be written")
-        });
-        ordered.iter().map(|it| outcome(state, it).message).chain(texts).collect::<Vec<_>>()
-    };
-    if !ordered.is_empty() {
-        return ControlFlow::Continue(notices());
+    if ordered.is_empty() {
+        let changes = order_before_restore(state, restore, &prefix, now);
+        if !changes.is_empty() {
+            return ControlFlow::Break(changes);
+        }
     }
+    let mut notices = Vec::from_iter(ordered.iter().map(|job| outcome(state, job).message));
+    for record in replaced(state, restore).into_values().flatten() {
+        if !is_off(record) && !ordered.iter().any(|job| job.uses_backup(&record.name)) {
+            notices.push(format!(
+                "volume {} gets no snapshot before the restore, because none of its targets can be written",
+                record.volume.escape_debug()
+            ));
+        }
+    }
+    ControlFlow::Continue(notices)
+}
+
+/// Returns the changes that order the snapshots before a restore. The ids of their jobs begin with `prefix`.
+fn order_before_restore(state: &State, restore: &pb::BackupJob, prefix: &str, now: Moment) -> Vec<Change> {
     let copies = covered(state);
     let draft = SafetyDraft { state, copies: &copies, cause: Cause::Restore, now };
-    let is_free = |name: &str| uses(restore, name) || state.backup_jobs().all(|it| it.has_ended() || !uses(it, name));
+    // The services are down meanwhile, so only the target that has just answered counts.
+    let answers = |place: &pb::JobRepository| {
+        let mut read = restore.volumes.iter().filter_map(|volume| volume.repositories.first());
+        place.error.is_empty() && read.any(|read| read.target_name() == place.target_name())
+    };
+    // The restore has the lease on its repositories, and is idle.
+    let is_free = |name: &str| restore.uses_backup(name) || !has_open_job(state, name);
     let mut changes = Vec::new();
     for (node, records) in replaced(state, restore) {
         let Some(mut job) = draft.job(&records, node, &mut Seed::new(0)) else { continue };
-        // The services are down meanwhile, so only the target that has just answered counts.
-        let answers = |it: &pb::JobRepository| {
-            let mut read = restore.volumes.iter().filter_map(|volume| volume.repositories.first());
-            it.error.is_empty() && read.any(|read| read.target_name() == it.target_name())
-        };
-        job.volumes.iter_mut().for_each(|volume| prefer(&mut volume.repositories, answers));
+        for volume in &mut job.volumes {
+            prefer(&mut volume.repositories, answers);
+        }
         job.id = format!("{prefix}{}", changes.len());
         job.awaited_until = (now + SNAPSHOT_WAIT_MAX).0;
-        // The restore has the lease on its repositories, and is idle.
-        if job.volumes.iter().all(|it| is_free(&it.backup)) {
+        if job.volumes.iter().all(|volume| is_free(&volume.backup)) {
             job.counter = state.index();
             job.set_phase(Phase::Running);
         }
@@ -320,7 +329,7 @@ pub(super) fn before_restore(
             changes.extend(put(job));
         }
     }
-    if changes.is_empty() { ControlFlow::Continue(notices()) } else { ControlFlow::Break(changes) }
+    changes
 }
 
 /// Returns the records of the data that a restore replaces, for each node that can still read it.
@@ -356,7 +365,7 @@ pub(super) fn before_removal(
     let anonymous = ImageVolumeSource::from_labels(&found.labels).map(|it| it.to_string());
     let record = record_for_removal(state, node, anonymous.as_ref().unwrap_or(&found.name))?;
     let mut open = state.backup_jobs().filter(|it| it.cause() == Cause::Removal && !it.has_ended());
-    if let Some(job) = open.find(|job| job.volumes.iter().any(|it| it.backup == record.name)) {
+    if let Some(job) = open.find(|job| job.uses_backup(&record.name)) {
         return Some((job.id.clone(), Vec::new()));
     }
     let copies = covered(state);
@@ -385,7 +394,7 @@ pub(super) fn record_for_removal(state: &State, node: &Node, source: &str) -> Op
     let claim = state.claims().on_source(source).find(|it| it.mark.id == Some(id) && it.is_filled() && !it.is_shared);
     let stored = state.backup_of_data(id).filter(|it| it.source == source).cloned();
     let mut record = stored.or_else(|| Some(late_record(state, claim?, id)))?;
-    if record.protected_since == 0 {
+    if !record.is_protected() {
         record.node = node.id.to_bytes();
         record.node_name.clone_from(&node.description.hostname);
         let policy: BackupPolicy = record.settings.parse().unwrap_or_default();
@@ -398,6 +407,16 @@ pub(super) fn record_for_removal(state: &State, node: &Node, source: &str) -> Op
     Some(record)
 }
 
+/// Returns the first volume of a job with its new snapshot, if each volume has reached a target.
+fn first_stored(job: &pb::BackupJob) -> Option<(&pb::BackupJobVolume, &pb::JobRepository)> {
+    let is_stored = |place: &pb::JobRepository| place.error.is_empty() && !place.snapshot.is_empty();
+    if !job.volumes.iter().all(|volume| volume.repositories.iter().any(is_stored)) {
+        return None;
+    }
+    let volume = job.volumes.first()?;
+    Some((volume, volume.repositories.iter().find(|place| is_stored(place))?))
+}
+
 /// Describes a safety snapshot that has ended. It counts if each volume has reached one target in time.
 pub(super) fn outcome(state: &State, job: &pb::BackupJob) -> pb::SafetySnapshot {
     let volumes: Vec<String> = job.volumes.iter().map(|it| it.volume.escape_debug().to_string()).collect();
@@ -407,11 +426,8 @@ pub(super) fn outcome(state: &State, job: &pb::BackupJob) -> pb::SafetySnapshot 
         Cause::Restore => "the restore".to_owned(),
         _ => "the removal".to_owned(),
     };
-    let is_stored = |it: &&pb::JobRepository| it.error.is_empty() && !it.snapshot.is_empty();
-    let stored: Option<Vec<_>> = job.volumes.iter().map(|it| it.repositories.iter().find(is_stored)).collect();
-    let is_late = (1..=job.ended_at).contains(&job.awaited_until);
-    let Some((volume, place)) = job.volumes.first().zip(stored.as_deref().and_then(<[_]>::first)).filter(|_| !is_late)
-    else {
+    let is_late = job.deadline().is_some_and(|at| at <= Moment(job.ended_at));
+    let (Some((volume, place)), false) = (first_stored(job), is_late) else {
         let fault = if job.cause() == Cause::Job { "made no progress for" } else { "not finished within" };
         let late = format!("it has {fault} {} seconds", SNAPSHOT_WAIT_MAX.as_secs());
         let reason = if is_late { late } else { job.error.replace(char::is_control, " ") };

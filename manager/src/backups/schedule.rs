@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_proto::model::backup::HOLDER_FULL;
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode};
+use skep_proto::model::repository::RepositoryState;
 use skep_proto::model::{Moment, Node, NodeId, NodeState, Seed, Task};
 use skep_proto::pb::{self, BackupJobKind};
 
@@ -30,8 +30,12 @@ pub(super) const CHECK_PERIOD: Duration = Duration::from_secs(24 * 3_600);
 /// Time for the second scheduled run, before it counts as missed.
 const OVERDUE_GRACE: Duration = Duration::from_secs(60);
 
-/// A copy with its record.
-type Member<'a> = (&'a CoveredCopy<'a>, &'a pb::VolumeBackup);
+/// A copy with its record. The members of a group get their snapshots together.
+#[derive(Clone, Copy)]
+struct Member<'a> {
+    copy: &'a CoveredCopy<'a>,
+    record: &'a pb::VolumeBackup,
+}
 
 /// Returns the transactions that update the records, or else those that start the due jobs.
 pub(super) fn plan(state: &State, now: Moment, check_period: Duration, mut seed: Seed) -> Vec<Vec<Change>> {
@@ -51,9 +55,9 @@ pub(super) fn plan(state: &State, now: Moment, check_period: Duration, mut seed:
         *load.entry(job.node_id()).or_default() += 1;
     }
     let mut all: Vec<_> = groups(state, &copies, true).iter().map(|group| members(state, group)).collect();
-    all.retain(|group| !group.iter().any(|it| busy.contains(&it.1.name) || must_wait(state, *it, now)));
-    all.retain(|group| !group.iter().all(|(copy, _)| is_retired(state, copy)));
-    all.sort_by_key(|group| group.iter().flat_map(|(_, record)| wanted(record)).map(|it| it.tried_at).min());
+    all.retain(|group| group.iter().all(|it| !busy.contains(&it.record.name) && !it.must_wait(state, now)));
+    all.retain(|group| group.iter().any(|it| !is_retired(state, it.copy)));
+    all.sort_by_key(|group| group.iter().flat_map(|it| wanted(it.record)).map(|status| status.tried_at).min());
     let mut transactions: Vec<_> = safety::after_leaving(state, now, &mut seed).into_iter().map(put).collect();
     transactions.extend(lost_copies::plan(state, now, &mut seed));
     for group in all {
@@ -74,27 +78,42 @@ pub(super) fn plan(state: &State, now: Moment, check_period: Duration, mut seed:
 }
 
 fn members<'a>(state: &'a State, group: &[&'a CoveredCopy<'a>]) -> Vec<Member<'a>> {
-    group.iter().filter_map(|copy| Some((*copy, state.backup_of_data(copy.id)?))).collect()
+    group.iter().filter_map(|copy| Some(Member { copy, record: state.backup_of_data(copy.id)? })).collect()
 }
 
 fn wanted(record: &pb::VolumeBackup) -> impl Iterator<Item = &pb::RepositoryStatus> {
-    record.repositories.iter().filter(|status| status.wanted_since > 0)
+    record.repositories.iter().filter(|status| status.is_wanted())
 }
 
-/// Returns whether a copy is in a passing state in which a snapshot would fail or be useless.
-fn must_wait(state: &State, (copy, record): Member<'_>, now: Moment) -> bool {
-    let starts = |task: &Task| task.is_live() && task.holds_resources() && task.status.running_since.is_none();
-    let is_young = |task: &Task| task.is_live() && now.since(task.meta.created_at) < COMMAND_DELAY;
-    let tasks = || state.claimant(&copy.claim).into_iter().flat_map(|it| state.slot(it.id, copy.claim.slot));
-    let is_new = record.saved_at().is_none() && now.since(Moment(record.protected_since)) < START_TIME_MAX;
-    let is_first_command =
-        matches!(copy.policy.mode, CaptureMode::Command(_)) && wanted(record).all(|it| it.tried_at == 0);
-    (is_new && tasks().any(starts))
-        || (is_first_command && tasks().any(is_young))
-        || state.node(copy.claim.node).is_some_and(|node| node.status.state == NodeState::Unknown)
-        || state.volume_moves().any(|it| it.holds_users() && it.volumes.contains(&record.source))
+impl Member<'_> {
+    /// Returns whether the copy is in a passing state in which a snapshot would fail or be useless.
+    fn must_wait(self, state: &State, now: Moment) -> bool {
+        let is_unconnected = |node: &Node| node.status.state == NodeState::Unknown;
+        self.may_still_be_created(state, now)
+            || self.may_not_answer_command(state, now)
+            || state.node(self.copy.claim.node).is_some_and(|node| is_unconnected(node))
+            || state.volume_moves().any(|it| it.holds_users() && it.volumes.contains(&self.record.source))
+    }
+
+    /// Returns whether a live task of the copy's slot passes a test.
+    fn has_task(self, state: &State, test: impl Fn(&Task) -> bool) -> bool {
+        let Some(service) = state.claimant(&self.copy.claim) else { return false };
+        state.slot(service.id, self.copy.claim.slot).any(|task| task.is_live() && test(task))
+    }
+
+    fn may_still_be_created(self, state: &State, now: Moment) -> bool {
+        let is_new = !self.record.has_snapshot() && now.since(Moment(self.record.protected_since)) < START_TIME_MAX;
+        is_new && self.has_task(state, |task| task.holds_resources() && task.status.running_since.is_none())
+    }
+
+    fn may_not_answer_command(self, state: &State, now: Moment) -> bool {
+        matches!(self.copy.policy.mode, CaptureMode::Command(_))
+            && wanted(self.record).all(|status| status.state() == RepositoryState::Untried)
+            && self.has_task(state, |task| now.since(task.meta.created_at) < COMMAND_DELAY)
+    }
 }
 
+/// Returns the next check of a group, or else its snapshot, if one is due.
 fn due_job(
     state: &State,
     group: &[Member<'_>],
@@ -103,18 +122,13 @@ fn due_job(
     seed: &mut Seed,
 ) -> Option<pb::BackupJob> {
     let mut targets = BTreeSet::new();
-    for (copy, record) in group {
+    for Member { copy, record } in group {
         for status in wanted(record) {
             let target = state.backup_target(&status.target);
             if target.is_some_and(|it| !it.is_active()) {
                 continue;
             }
-            // A time in the future comes from a leader with a wrong clock.
-            let unchecked = now.0.abs_diff(status.checked_at.max(status.wanted_since));
-            if status.saved_at > 0
-                && status.tried_at > 0
-                && !(1..FAILURES_LASTING).contains(&status.failures)
-                && Duration::from_millis(unchecked) >= check_period
+            if is_check_due(status, check_period, now)
                 && let Ok(mut job) = check_job(state, record, &status.target, now, seed)
             {
                 // Only a check of all data can show that a damage is gone.
@@ -132,8 +146,23 @@ fn due_job(
             }
         }
     }
+    if targets.is_empty() {
+        return None;
+    }
     let uses = |it: &pb::RepositoryStatus| targets.contains(it.target.as_str()) && !lacks_room(it, now);
-    (!targets.is_empty()).then(|| snapshot_job(state, group, &uses, now, seed))
+    Some(snapshot_job(state, group, &uses, now, seed))
+}
+
+/// Returns whether a repository is due for a check. A snapshot comes first, unless it keeps failing.
+fn is_check_due(status: &pb::RepositoryStatus, period: Duration, now: Moment) -> bool {
+    let awaits_snapshot = match status.state() {
+        RepositoryState::Untried => true,
+        RepositoryState::Saved { .. } => false,
+        RepositoryState::Failing { failures, .. } => failures < FAILURES_LASTING,
+    };
+    // A time in the future comes from a leader with a wrong clock.
+    let unchecked = Duration::from_millis(now.0.abs_diff(status.checked_at.max(status.wanted_since)));
+    status.has_snapshot() && !awaits_snapshot && unchecked >= period
 }
 
 /// Returns whether a member of a group asks for a snapshot on another node.
@@ -148,26 +177,27 @@ fn is_due_on_nodes(
     if node.is_some_and(|it| holders::is_awaited(state, it, &status.holder, now)) {
         return false;
     }
-    if status.failures > 0 {
+    if status.has_failures() {
         return !lacks_room(status, now) && is_due(status, &copy.policy, now);
     }
     // The group gets its snapshots together, so a member that fails sets the pace.
-    let fails = |(_, record): &Member<'_>| {
-        record.status(&status.target).is_some_and(|it| it.failures > 0 && !lacks_room(it, now))
-    };
-    if group.iter().any(fails) {
+    let mut partners = group.iter().filter_map(|member| member.record.status(&status.target));
+    if partners.any(|partner| partner.has_failures() && !lacks_room(partner, now)) {
         return false;
     }
+    if is_due(status, &copy.policy, now) {
+        return true;
+    }
+    let Some(node) = node else { return false };
     let is_frequent = copy.policy.schedule.is_none();
-    is_due(status, &copy.policy, now)
-        || (is_frequent && node.is_some() && now.since(Moment(status.saved_at)) >= automatic::period(status))
-        || node.is_some_and(|it| holders::must_change(state, it, &status.holder, now))
+    let has_period_passed = is_frequent && now.since(Moment(status.saved_at)) >= automatic::period(status);
+    has_period_passed || holders::must_change(state, node, &status.holder, now)
 }
 
 /// Returns whether a volume rests for which no holder has ever had room. It would fill their disks again and again.
 fn lacks_room(status: &pb::RepositoryStatus, now: Moment) -> bool {
-    let is_too_large = status.saved_at == 0 && status.error.contains(HOLDER_FULL);
-    is_too_large && status.failures > FAILURES_LASTING && now < Moment(status.tried_at) + OVERRUN_DELAY
+    let RepositoryState::Failing { tried_at, failures, .. } = status.state() else { return false };
+    status.is_too_large() && failures > FAILURES_LASTING && now < tried_at + OVERRUN_DELAY
 }
 
 /// Returns the time at which a repository has missed two runs.
@@ -180,6 +210,36 @@ pub(super) fn overdue_after(saved: Moment, policy: &BackupPolicy) -> Moment {
     policy.next_after(policy.next_after(saved)) + OVERDUE_GRACE
 }
 
+/// Why no node can take the snapshot of a copy.
+#[derive(Debug, thiserror::Error)]
+enum SnapshotObstacle<'a> {
+    #[error("node {node} is down or was removed")]
+    NodeGone { node: &'a str },
+    #[error("volume {volume} has lost all its files, and no task runs on it")]
+    Emptied { volume: &'a str },
+    #[error("service {service} waits for a decision on volume {volume}; see `skep service ps {service}`")]
+    GivenUp { service: &'a str, volume: &'a str },
+    #[error("the data of volume {volume} is no longer on node {node}")]
+    Elsewhere { volume: &'a str, node: &'a str },
+}
+
+impl<'a> SnapshotObstacle<'a> {
+    fn of(state: &State, Member { copy, record }: Member<'a>, job_node: NodeId) -> Option<Self> {
+        let (volume, node) = (record.volume.as_str(), record.node_name.as_str());
+        if state.node(job_node).is_none_or(|it| it.status.state == NodeState::Down) {
+            Some(Self::NodeGone { node })
+        } else if copy.node(state).is_none() && copy.is_emptied(state) {
+            Some(Self::Emptied { volume })
+        } else if state.is_given_up(&copy.claim) {
+            Some(Self::GivenUp { service: copy.spec.name.as_str(), volume })
+        } else if copy.node(state) != Some(job_node) {
+            Some(Self::Elsewhere { volume, node })
+        } else {
+            None
+        }
+    }
+}
+
 /// Returns the job for a group that is not empty. The job has an error if no node can do it.
 fn snapshot_job(
     state: &State,
@@ -188,21 +248,12 @@ fn snapshot_job(
     now: Moment,
     seed: &mut Seed,
 ) -> pb::BackupJob {
-    let node = group[0].0.last_node(state);
+    let node = group[0].copy.last_node(state);
     let mut job = new_job(state, BackupJobKind::Snapshot, node, now, seed);
-    for (copy, record) in group {
-        if state.node(node).is_none_or(|node| node.status.state == NodeState::Down) {
-            job.error = format!("node {} is down or was removed", record.node_name);
-        } else if copy.node(state).is_none() && copy.is_emptied(state) {
-            job.error = format!("volume {} has lost all its files, and no task runs on it", record.volume);
-        } else if state.is_given_up(&copy.claim) {
-            let name = &copy.spec.name;
-            job.error = format!(
-                "service {name} waits for a decision on volume {}; see `skep service ps {name}`",
-                record.volume
-            );
-        } else if copy.node(state) != Some(node) {
-            job.error = format!("the data of volume {} is no longer on node {}", record.volume, record.node_name);
+    for &member in group {
+        let Member { copy, record } = member;
+        if let Some(obstacle) = SnapshotObstacle::of(state, member, node) {
+            job.error = obstacle.to_string();
         }
         let repositories = wanted(record).filter(|it| uses(it)).map(|it| destination(state, record, it, node));
         job.volumes.push(pb::BackupJobVolume {
@@ -267,38 +318,44 @@ pub(super) fn requested_snapshots(
     // A user who has added a target means that one, and must not fail for the automatic one.
     let is_automatic = |name: &str| state.backup_target(name).is_some_and(pb::BackupTarget::is_automatic);
     let has_other = |record: &&pb::VolumeBackup| wanted(record).any(|it| !is_automatic(&it.target));
-    let skips_automatic = records.iter().filter(|it| it.protected_since > 0).all(has_other);
-    let uses = |name: &str| target == name || (target.is_empty() && !(skips_automatic && is_automatic(name)));
+    let skips_automatic = records.iter().filter(|it| it.is_protected()).all(has_other);
+    let uses = |name: &str| if target.is_empty() { !(skips_automatic && is_automatic(name)) } else { target == name };
     let names: BTreeSet<_> =
         records.iter().filter(|it| wanted(it).any(|it| uses(&it.target))).map(|it| &it.name).collect();
     let copies = covered(state);
-    let mut jobs = Vec::new();
     let is_named = |copy: &CoveredCopy<'_>| state.backup_of_data(copy.id).is_some_and(|it| names.contains(&it.name));
     let present = copies.values().filter(|it| is_named(it) && it.node(state).is_some());
     let present: BTreeSet<&String> = present.map(|it| &it.claim.source).collect();
+    // A retired copy must not fail the snapshot of its namesake.
     let is_meant =
         |copy: &CoveredCopy<'_>| is_named(copy) && !(is_retired(state, copy) && present.contains(&copy.claim.source));
+    let mut jobs = Vec::new();
     for group in groups(state, &copies, true) {
         let found = members(state, &group);
-        if found.len() == group.len() && found.iter().any(|(copy, _)| is_meant(copy)) {
+        let has_all_records = found.len() == group.len();
+        if has_all_records && found.iter().any(|member| is_meant(member.copy)) {
             jobs.push(snapshot_job(state, &found, &|it| uses(&it.target), now, seed));
         }
     }
     if jobs.is_empty() {
-        let reason = match records {
-            [] => "no service has files in a volume; try again after its first write",
-            _ if records.iter().all(|it| safety::is_off(it)) => "the backup is turned off; see x-skep.backup",
-            _ if records.iter().any(|it| it.protected_since > 0) => {
-                "the volume uses other targets; see \"to\" in x-skep.backup"
-            }
-            _ if records.iter().all(|it| safety::present_on(state, it).is_none()) => {
-                "no service has files in the volume, and its earlier files are on no node; see `skep volume ls --cluster`"
-            }
-            _ => "no service has files in the volume; mount it in a service first",
-        };
-        return Err(SnapshotError::Missing(format!("create a snapshot: {reason}")));
+        return Err(SnapshotError::Missing(format!("create a snapshot: {}", lack_of_jobs(state, records))));
     }
     Ok(jobs)
+}
+
+/// Says why a request for these records leads to no snapshot.
+fn lack_of_jobs(state: &State, records: &[&pb::VolumeBackup]) -> &'static str {
+    if records.is_empty() {
+        "no service has files in a volume; try again after its first write"
+    } else if records.iter().all(|it| safety::is_off(it)) {
+        "the backup is turned off; see x-skep.backup"
+    } else if records.iter().any(|it| it.is_protected()) {
+        "the volume uses other targets; see \"to\" in x-skep.backup"
+    } else if records.iter().all(|it| safety::present_on(state, it).is_none()) {
+        "no service has files in the volume, and its earlier files are on no node; see `skep volume ls --cluster`"
+    } else {
+        "no service has files in the volume; mount it in a service first"
+    }
 }
 
 /// Returns the job that reads all stored data of a volume. An empty `target` means all its targets.
@@ -319,7 +376,7 @@ pub(super) fn check_job(
     };
     // Nobody has asked the automatic target for its first snapshot.
     let is_unused =
-        |it: &pb::BackupTarget| it.is_automatic() && record.status(&it.name).is_some_and(|it| it.saved_at == 0);
+        |it: &pb::BackupTarget| it.is_automatic() && record.status(&it.name).is_some_and(|it| !it.has_snapshot());
     let targets = state.backup_targets().filter(|it| is_meant(&it.name) && !is_unused(it));
     let volume = pb::BackupJobVolume {
         backup: record.name.clone(),

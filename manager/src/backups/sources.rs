@@ -17,7 +17,7 @@ pub(super) fn places(
     let record = state.volume_backup(&snapshot.backup);
     for target in state.backup_targets().filter(|it| it.name != snapshot.target && uses_others) {
         let listed = || found.snapshots.iter().filter(|it| it.backup == snapshot.backup && it.target == target.name);
-        let has_saved = record.and_then(|it| it.status(&target.name)).is_some_and(|it| it.saved_at > 0);
+        let has_saved = record.and_then(|it| it.status(&target.name)).is_some_and(|it| it.has_snapshot());
         if has_saved || listed().next().is_some() {
             let same = listed().find(|it| it.order() == snapshot.order() && it.created_at == snapshot.created_at);
             places.push((target.clone(), same.map(|it| it.id.clone()).unwrap_or_default()));

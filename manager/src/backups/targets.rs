@@ -98,11 +98,11 @@ pub(super) fn storing(state: &State, target: &pb::BackupTarget) -> Vec<Change> {
     {
         changes.extend(forgetting(state, automatic));
     }
-    let is_stuck = |it: &pb::RepositoryStatus| it.failures > 0 || it.holds_target;
+    let is_stuck = |it: &pb::RepositoryStatus| it.has_failures() || it.holds_target;
     for record in state.volume_backups().filter(|it| it.status(&target.name).is_some_and(is_stuck)) {
         let mut record = record.clone();
         for status in record.repositories.iter_mut().filter(|it| it.target == target.name) {
-            status.tried_at = 0;
+            status.make_due();
             status.holds_target = false;
         }
         changes.push(Change::put_backup(Record::Volume(record)));
@@ -129,26 +129,35 @@ pub(super) fn removal(state: &State, request: &pb::BackupTargetRequest) -> Resul
         let reason = "this swarm is a trial; end it with `skep swarm leave --force`";
         return Err(SnapshotError::Refused(format!("remove backup target {name}: {reason}")));
     }
-    let mut lacking = BTreeSet::<(bool, String)>::new();
-    for record in state.volume_backups().filter(|it| it.status(name).is_some_and(|it| !it.holds_target)) {
-        let takes_over = |it: &pb::RepositoryStatus| {
-            it.target != *name && it.saved_at > 0 && (it.wanted_since > 0 || record.protected_since == 0)
+    let lacking = if request.force { Vec::new() } else { volumes_only_in(state, name) };
+    if !lacking.is_empty() {
+        return Err(SnapshotError::Refused(format!(
+            "remove backup target {name} without --force: the managers know snapshots in no other target for {}",
+            lacking.join(", ")
+        )));
+    }
+    let mut changes = forgetting(state, target);
+    if target.is_nodes() {
+        changes.extend(automatic::declining(state));
+    }
+    Ok(changes)
+}
+
+/// Names the volumes of a target for which no other one has snapshots. Those that services use come first.
+fn volumes_only_in(state: &State, target: &str) -> Vec<String> {
+    let (mut used, mut earlier) = (BTreeSet::new(), BTreeSet::new());
+    for record in state.volume_backups().filter(|it| it.status(target).is_some_and(|it| !it.holds_target)) {
+        let takes_over = |other: &pb::RepositoryStatus| {
+            other.target != target && other.has_snapshot() && (other.is_wanted() || !record.is_protected())
         };
-        if !request.force && !record.repositories.iter().any(takes_over) {
-            let copy = if record.protected_since == 0 { "an earlier copy of " } else { "" };
-            lacking.insert((record.protected_since == 0, format!("{copy}volume {}", record.volume)));
+        if record.repositories.iter().any(takes_over) {
+            continue;
+        }
+        if record.is_protected() {
+            used.insert(format!("volume {}", record.volume));
+        } else {
+            earlier.insert(format!("an earlier copy of volume {}", record.volume));
         }
     }
-    if lacking.is_empty() {
-        let mut changes = forgetting(state, target);
-        if target.is_nodes() {
-            changes.extend(automatic::declining(state));
-        }
-        return Ok(changes);
-    }
-    let names: Vec<String> = lacking.into_iter().map(|(_, name)| name).collect();
-    Err(SnapshotError::Refused(format!(
-        "remove backup target {name} without --force: the managers know snapshots in no other target for {}",
-        names.join(", ")
-    )))
+    used.into_iter().chain(earlier).collect()
 }

@@ -6,21 +6,19 @@
 //! 4. Only a cache, and a volume whose backup is off, start empty.
 //! 5. A person's decision wins: a pause, a drain, a cancelled restore, and a restore of the managers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_common::duration::human_duration;
-use skep_proto::model::backup::NOTHING_REPLACED;
-use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, policy_text};
+use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode};
 use skep_proto::model::data::source_text;
 use skep_proto::model::stack::{recover_after, stack_of};
-use skep_proto::model::{Availability, DAEMON_LOST, Moment, Node, NodeState, ServiceId, ServiceSpec, Task};
-use skep_proto::pb;
+use skep_proto::model::{Availability, DownCause, Moment, Node, NodeState, ServiceId, ServiceSpec, Task};
+use skep_proto::pb::{self, BackupFailure};
 
-use super::coverage::{covered, is_coverable, policy_at};
+use super::coverage::{covered, is_coverable, policy_at, written_policy};
 use super::rebind::is_dispensable;
-use super::recovery::{LostNode, longest_fence};
-use super::removal::CANCELLED;
+use super::recovery::{LostNode, RecoveryPlan, longest_fence};
 use super::schedule::overdue_after;
 use crate::data::DataView;
 use crate::store::{DataClaim, State};
@@ -66,37 +64,56 @@ pub(super) enum Hold {
     Stale(String, Duration),
     #[error("the managers were restored after its last snapshot")]
     Restored,
+    /// The text says which service would keep waiting.
+    #[error("{0}")]
+    Incomplete(String),
 }
 
 /// Returns the stacks with the label whose services wait for a node that is down.
 pub(super) fn lost_stacks(state: &State) -> Vec<LostStack<'_>> {
     let mut all = Vec::new();
     for node in state.nodes().filter(|node| node.status.state == NodeState::Down) {
-        let claimants = state.claims().on_node(node.id).filter_map(|claim| state.claimant(claim));
-        let asking = claimants.filter_map(|it| Some((stack_of(&it.spec.labels)?, recover_after(&it.spec.labels)?)));
-        // The longest time of a stack is the last one.
-        for (name, after) in std::collections::BTreeMap::from_iter(BTreeSet::from_iter(asking)) {
+        for (name, after) in asking_stacks(state, node) {
             let claims = LostNode::of_stack(node, name).claims(state);
-            all.extend((!claims.is_empty()).then_some(LostStack { node, name, claims, after }));
+            if !claims.is_empty() {
+                all.push(LostStack { node, name, claims, after });
+            }
         }
     }
     all
 }
 
+/// Returns the stacks with the label that have data on a node, each with the longest time of its services.
+fn asking_stacks<'a>(state: &'a State, node: &Node) -> BTreeMap<&'a str, Duration> {
+    let mut stacks = BTreeMap::<&str, Duration>::new();
+    for service in state.claims().on_node(node.id).filter_map(|claim| state.claimant(claim)) {
+        if let (Some(name), Some(after)) = (stack_of(&service.spec.labels), recover_after(&service.spec.labels)) {
+            let longest = stacks.entry(name).or_default();
+            *longest = after.max(*longest);
+        }
+    }
+    stacks
+}
+
 /// Returns whether a job belongs to the recovery from the present outage of a node.
 fn concerns(job: &pb::BackupJob, node: &Node) -> bool {
-    let cause = job.recovery.as_ref().filter(|_| node.status.state == NodeState::Down);
-    cause.is_some_and(|it| it.lost_at == node.status.since.0 && it.node_id.parse().ok() == Some(node.id))
+    let Some(cause) = &job.recovery else { return false };
+    let is_same_outage = node.status.state == NodeState::Down && cause.lost_at == node.status.since.0;
+    is_same_outage && cause.node_id.parse().ok() == Some(node.id)
 }
 
 /// Returns whether an ended job keeps the leader from recovering a node. Such a job must stay in the state.
 pub(super) fn is_veto(state: &State, job: &pb::BackupJob) -> bool {
-    (job.error == CANCELLED || is_damaged(job)) && state.nodes().any(|node| concerns(job, node))
+    (is_cancelled(job) || is_damaged(job)) && state.nodes().any(|node| concerns(job, node))
+}
+
+fn is_cancelled(job: &pb::BackupJob) -> bool {
+    job.has_failed_for(BackupFailure::Cancelled)
 }
 
 /// Returns whether a restore has met a damaged snapshot. Each such try leaves the intact files on its node.
 fn is_damaged(job: &pb::BackupJob) -> bool {
-    job.error.contains(NOTHING_REPLACED)
+    job.has_failed_for(BackupFailure::DamagedSnapshot)
 }
 
 /// Returns whether a user has paused or drained the node whose data the leader is recovering with this job.
@@ -150,29 +167,36 @@ impl<'a> LostStack<'a> {
         if node.spec.availability != Availability::Active || node.has_left() {
             return Some(Hold::Withdrawn);
         }
-        if self.jobs(state).any(|job| job.error == CANCELLED) {
+        if self.jobs(state).any(is_cancelled) {
             return Some(Hold::Cancelled);
         }
         if let Some(job) = self.jobs(state).find(|job| is_damaged(job)) {
             return Some(Hold::Damaged(job.error.clone()));
         }
-        if node.status.message.starts_with(DAEMON_LOST) {
+        if node.status.down_cause == DownCause::DaemonLost {
             return Some(Hold::DaemonLost);
         }
         if let Some(other) = self.users(state).find(|it| it.stack != self.name) {
             return Some(Hold::Shared(other.service.clone()));
         }
+        self.unfenced_writer(state).or_else(|| self.missing_snapshot(state))
+    }
+
+    /// Names a service that may write on the lost node however long the leader waits.
+    fn unfenced_writer(&self, state: &'a State) -> Option<Hold> {
         // After a day, the managers give up a task without a fence, although it may still run.
-        if let Some(it) =
-            self.users(state).filter_map(|it| state.claimant(it)).find(|it| it.spec.task.fence().is_none())
-        {
-            return Some(Hold::Unfenced(it.spec.name.to_string()));
+        let mut services = self.users(state).filter_map(|claim| state.claimant(claim));
+        if let Some(service) = services.find(|it| it.spec.task.fence().is_none()) {
+            return Some(Hold::Unfenced(service.spec.name.to_string()));
         }
-        if let Some(task) =
-            self.writers(state).into_iter().find(|task| longest_fence(state, [*task].into_iter()).is_none())
-        {
-            return Some(Hold::Unfenced(state.service(task.service)?.spec.name.to_string()));
-        }
+        // A task of an earlier spec may lack the fence that its service has.
+        let lacks_fence = |task: &&Task| longest_fence(state, [*task].into_iter()).is_none();
+        let task = self.writers(state).into_iter().find(lacks_fence)?;
+        Some(Hold::Unfenced(state.service(task.service)?.spec.name.to_string()))
+    }
+
+    /// Names data that had no current snapshot when the node was lost.
+    fn missing_snapshot(&self, state: &State) -> Option<Hold> {
         let copies = covered(state);
         self.claims.iter().filter(|it| !is_dispensable(state, it)).find_map(|claim| {
             let saved = claim.mark.id.and_then(|id| Some((copies.get(&id)?, state.backup_of_data(id)?.saved_at()?)));
@@ -189,23 +213,21 @@ impl<'a> LostStack<'a> {
     }
 
     /// Returns why a plan with these snapshots must not begin.
-    pub(super) fn refusal(
-        &self,
-        state: &State,
-        plan: &pb::NodeRecovery,
-        found: &pb::VolumeSnapshots,
-    ) -> Option<String> {
+    pub(super) fn refusal(&self, state: &State, plan: &RecoveryPlan, found: &pb::VolumeSnapshots) -> Option<Hold> {
+        if let Some(gap) = plan.gaps.first() {
+            return Some(Hold::Incomplete(gap.fact.clone()));
+        }
         let copies = covered(state);
-        let hold = plan.jobs.iter().flat_map(|job| &job.volumes).find_map(|volume| {
+        plan.reply.jobs.iter().flat_map(|job| &job.volumes).find_map(|volume| {
             let id = &volume.repositories.first()?.snapshot;
             let snapshot = found.snapshots.iter().find(|it| it.id == *id && it.backup == volume.backup)?;
+            if snapshot.epoch != state.epoch_of_claims() {
+                return Some(Hold::Restored);
+            }
             let copy = copies.values().find(|it| volume.replaced_ids.contains(&it.id.get()));
             let policy = copy.map(|it| it.policy.clone()).unwrap_or_default();
-            let restored = (snapshot.epoch != state.epoch_of_claims()).then_some(Hold::Restored);
-            restored.or_else(|| self.staleness(&volume.source, Moment(snapshot.created_at), &policy))
-        });
-        let gap = plan.gaps.first().map(|text| text.split_once("; ").map_or(text.as_str(), |(fact, _)| fact));
-        gap.map(str::to_owned).or(hold.map(|it| it.to_string()))
+            self.staleness(&volume.source, Moment(snapshot.created_at), &policy)
+        })
     }
 }
 
@@ -220,7 +242,7 @@ pub(crate) fn recovery_outlook(state: &State, id: ServiceId, spec: &ServiceSpec)
             source_text(&mount.source)
         ));
     }
-    let has_schedule = written.iter().any(|(_, path)| policy_text(&spec.labels, path).contains("schedule="));
+    let has_schedule = written.iter().any(|(_, path)| written_policy(spec, path).schedule.is_some());
     let loss = if has_schedule { "the writes since then" } else { "about a minute of writes" };
     spec.task.is_single_writer().then(|| format!("it stops, and restarts elsewhere from a snapshot, without {loss}"))
 }

@@ -1,11 +1,17 @@
 //! Explains why a slot waits for its data, and names the ways out.
 
+use std::fmt;
+use std::time::Duration;
+
 use skep_common::duration::human_duration;
 use skep_proto::model::cache::CACHE_LABEL;
 use skep_proto::model::data::{image_volume_path, is_path, source_text};
 use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{Availability, DataKind, Mode, Moment, NodeId, NodeState, Service, ServiceSpec, Slot, TaskId};
+use skep_proto::model::{
+    Availability, DataKind, Mode, Moment, NodeId, NodeState, Service, ServiceName, ServiceSpec, Slot, TaskId,
+};
+use skep_proto::pb;
 
 use super::{DataClaim, DataNeed, DataTie, DataView, TieCause, mark_on};
 use crate::store::State;
@@ -22,6 +28,94 @@ struct Wait {
     cures: Vec<String>,
     /// Whether the slot can give the data up.
     may_end: bool,
+}
+
+/// Why a slot cannot start on its data, and the ways out.
+pub(crate) struct DataWait<'a> {
+    service: &'a ServiceName,
+    /// The words after "waits for".
+    subject: String,
+    source: String,
+    ways: Vec<WayOut>,
+}
+
+/// One way to end a wait for data.
+enum WayOut {
+    /// A step that brings the data back, or that makes it dispensable.
+    Cure(String),
+    Snapshot(SnapshotReturn),
+    /// The slot starts without the data after this time.
+    Outwait(Duration),
+    /// Another service still writes the data.
+    ShareOrStartEmpty,
+    /// The node with this name has other files with the name of the source.
+    UseCopy(String),
+    StartEmpty,
+}
+
+/// The return to the last snapshot of data that no reachable node has.
+struct SnapshotReturn {
+    /// The age of the snapshot when the node was lost, because a restore loses the writes of that time.
+    age: Option<Duration>,
+    command: SnapshotCommand,
+}
+
+enum SnapshotCommand {
+    RecoverNode(String),
+    RestoreVolume(String),
+}
+
+impl fmt::Display for SnapshotReturn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("return to its last snapshot")?;
+        if let Some(age) = self.age {
+            write!(f, " ({} old when the node was lost)", human_duration(age).to_lowercase())?;
+        }
+        match &self.command {
+            SnapshotCommand::RecoverNode(node) => write!(f, " with `skep node recover {}`", node.escape_debug()),
+            SnapshotCommand::RestoreVolume(name) => {
+                write!(f, " with `skep volume snapshot restore {}`", name.escape_debug())
+            }
+        }
+    }
+}
+
+impl fmt::Display for DataWait<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = self.service;
+        let text = |way: &WayOut| match way {
+            WayOut::Cure(text) => text.clone(),
+            WayOut::Snapshot(way) => way.to_string(),
+            WayOut::Outwait(time) => format!("wait: after {}s, it starts without this data", time.as_secs()),
+            WayOut::ShareOrStartEmpty => format!(
+                "let both write with `skep service use-copy {name}`, or give this one new data with `skep service \
+                 start-empty {name}`"
+            ),
+            WayOut::UseCopy(node) => {
+                format!("use the files on {node} with `skep service use-copy {name} --node {node}`")
+            }
+            WayOut::StartEmpty => format!("start without this data with `skep service start-empty {name}`"),
+        };
+        write!(f, "waits for {}; {}", self.subject, Vec::from_iter(self.ways.iter().map(text)).join(", or "))
+    }
+}
+
+impl DataWait<'_> {
+    /// Returns the choices of a user, unless the slot cannot give the data up.
+    pub(crate) fn choices(&self) -> Option<pb::DataWait> {
+        let mut choices = pb::DataWait { source: self.source.clone(), ..Default::default() };
+        for way in &self.ways {
+            match way {
+                WayOut::Snapshot(SnapshotReturn { command: SnapshotCommand::RecoverNode(node), .. }) => {
+                    choices.lost_node.clone_from(node);
+                }
+                WayOut::ShareOrStartEmpty | WayOut::UseCopy(_) => choices.has_copy = true,
+                _ => {}
+            }
+        }
+        let may_start_empty = self.ways.iter().any(|way| matches!(way, WayOut::ShareOrStartEmpty | WayOut::StartEmpty));
+        may_start_empty.then_some(choices)
+    }
 }
 
 /// Returns the hostname of a node, or its id if it was removed.
@@ -87,65 +181,66 @@ impl<'a> DataView<'a> {
         }
     }
 
-    /// Returns a message if a slot cannot start because of its data. `replaced` is the task that the
-    /// slot's next task replaces.
+    /// Returns the sentence of [`Self::wait`].
     pub(crate) fn reason(&self, slot: Slot, replaced: Option<TaskId>) -> Option<String> {
-        let ties = self.ties(slot);
-        let wait = ties.iter().find_map(|tie| self.wait_for_tie(tie));
-        let wait = wait.or_else(|| self.wait_by_name(slot, replaced, &ties))?;
-        let is_rival = ties.iter().any(|tie| matches!(tie.cause, TieCause::Rival(_)));
-        let name = &self.spec.name;
-        let mut ways = wait.cures;
-        ways.extend(ties.iter().filter(|tie| tie.source == wait.source).find_map(|tie| self.restore_cure(tie)));
-        match self.task.placement.volume_move_after.filter(|_| !is_rival) {
-            _ if !wait.may_end => {}
-            // The task does not wait for this data, so the scheduler has the real reason.
-            Some(after) if after.is_zero() => return None,
-            Some(after) => ways.push(format!("wait: after {}s, it starts without this data", after.as_secs())),
-            None if is_rival => ways.push(format!(
-                "let both write with `skep service use-copy {name}`, or give this one new data with `skep service \
-                 start-empty {name}`"
-            )),
-            None => {
-                let copy = self.other_copy(slot, &wait.source).map(|node| name_of(self.state, node));
-                let command =
-                    |node| format!("use the files on {node} with `skep service use-copy {name} --node {node}`");
-                ways.extend(copy.map(command));
-                ways.push(format!("start without this data with `skep service start-empty {name}`"));
-                ways.push(cache_cure(self.state, self.spec));
-            }
-        }
-        Some(format!("waits for {}; {}", wait.subject, ways.join(", or ")))
+        self.wait(slot, replaced).map(|wait| wait.to_string())
     }
 
-    /// Names the restore of data that no reachable node has. The age of the snapshot counts until the loss
-    /// of the node, because a restore loses the writes of that time.
+    /// Returns why a slot cannot start because of its data. `replaced` is the task that the slot's next task replaces.
+    pub(crate) fn wait(&self, slot: Slot, replaced: Option<TaskId>) -> Option<DataWait<'a>> {
+        let ties = self.ties(slot);
+        let wait = ties.iter().find_map(|tie| self.wait_for_tie(tie));
+        let Wait { subject, source, cures, may_end } = wait.or_else(|| self.wait_by_name(slot, replaced, &ties))?;
+        let has_rival = ties.iter().any(|tie| matches!(tie.cause, TieCause::Rival(_)));
+        let mut ways = Vec::from_iter(cures.into_iter().map(WayOut::Cure));
+        let snapshot = ties.iter().filter(|tie| tie.source == source).find_map(|tie| self.snapshot_return(tie));
+        ways.extend(snapshot.map(WayOut::Snapshot));
+        match self.task.placement.volume_move_after {
+            _ if !may_end => {}
+            _ if has_rival => ways.push(WayOut::ShareOrStartEmpty),
+            // The task does not wait for this data, so the scheduler has the real reason.
+            Some(Duration::ZERO) => return None,
+            Some(after) => ways.push(WayOut::Outwait(after)),
+            None => {
+                ways.extend(self.other_copy(slot, &source).map(|node| WayOut::UseCopy(name_of(self.state, node))));
+                ways.push(WayOut::StartEmpty);
+                ways.push(WayOut::Cure(cache_cure(self.state, self.spec)));
+            }
+        }
+        Some(DataWait { service: &self.spec.name, subject, source, ways })
+    }
+
+    /// Names the restore of data that no reachable node has.
     pub(super) fn restore_cure(&self, tie: &DataTie<'_>) -> Option<String> {
+        self.snapshot_return(tie).map(|way| way.to_string())
+    }
+
+    fn snapshot_return(&self, tie: &DataTie<'_>) -> Option<SnapshotReturn> {
         let TieCause::Claim(claim) = tie.cause else { return None };
         let is_reachable = tie.nodes.iter().filter_map(|id| self.state.node(*id)).any(|node| node.has_contact());
-        let record = self.state.backup_of_data(claim.mark.id?).filter(|_| !is_reachable)?;
-        let saved_at = Moment(record.saved_at()?);
-        let lost_at = match self.state.node(claim.node) {
-            Some(node) => (node.status.state == NodeState::Down).then_some(node.status.since),
-            None => Some(claim.lost_at),
-        };
-        let age = lost_at.map(|at| human_duration(at.since(saved_at)).to_lowercase());
-        let age = age.map(|age| format!(" ({age} old when the node was lost)")).unwrap_or_default();
-        if lost_at.is_some() && self.state.is_member(claim) {
+        if is_reachable {
             return None;
         }
-        if lost_at.is_some()
-            && matches!(claim.slot, Slot::Replica(_))
-            && self.task.placement.volume_move_after.is_none()
-        {
-            return Some(format!(
-                "return to its last snapshot{age} with `skep node recover {}`",
-                claim.hostname.escape_debug()
-            ));
+        let record = self.state.backup_of_data(claim.mark.id?)?;
+        let saved_at = Moment(record.saved_at()?);
+        let lost_at = match self.state.node(claim.node) {
+            Some(node) if node.status.state == NodeState::Down => Some(node.status.since),
+            Some(_) => None,
+            None => Some(claim.lost_at),
+        };
+        let is_lost = lost_at.is_some();
+        // The other members of its cluster have newer data than any snapshot.
+        if is_lost && self.state.is_member(claim) {
+            return None;
         }
-        let namesakes = self.state.volume_backups().filter(|it| it.volume == record.volume && !it.is_replaced);
-        let name = if namesakes.count() > 1 { &record.name } else { &record.volume };
-        Some(format!("return to its last snapshot{age} with `skep volume snapshot restore {}`", name.escape_debug()))
+        let waits_for_user = matches!(claim.slot, Slot::Replica(_)) && self.task.placement.volume_move_after.is_none();
+        let command = if is_lost && waits_for_user {
+            SnapshotCommand::RecoverNode(claim.hostname.clone())
+        } else {
+            let namesakes = self.state.volume_backups().filter(|it| it.volume == record.volume && !it.is_replaced);
+            SnapshotCommand::RestoreVolume(if namesakes.count() > 1 { &record.name } else { &record.volume }.clone())
+        };
+        Some(SnapshotReturn { age: lost_at.map(|at| at.since(saved_at)), command })
     }
 
     /// Returns why a node takes no task of this revision for the time being, and the cure.

@@ -14,10 +14,6 @@ use super::image_volumes::unwritten_paths;
 use super::{DataView, is_tied_to_data, mark_on};
 use crate::store::State;
 
-/// The scheduler's reason for such a wait. It ends by itself, so a drain is not complete yet.
-pub(crate) const REPORT_WAIT: &str =
-    "waits for the previous task of its slot to stop, because that task may still write files";
-
 /// Local data that a task may have written, and that does not bind its slot.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UnboundCopy {

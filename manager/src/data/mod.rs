@@ -64,7 +64,6 @@ use skep_proto::model::cache::{cache_label, has_only_caches, is_cache};
 use skep_proto::model::{DataKind, DataMount, Node, NodeId, Revision, Service, ServiceId, ServiceSpec, TaskSpec};
 
 pub use binding::{VolumeBinding, is_tied_to_data};
-pub(crate) use first_write::REPORT_WAIT;
 pub(crate) use given_up::stop_task;
 pub(crate) use identity::mark_on;
 pub use needs::{DataNeed, DataNeeds};

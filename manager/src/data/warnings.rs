@@ -8,7 +8,7 @@ use skep_proto::model::{DataMount, NodeId, Service, ServiceId, ServiceSpec, Task
 
 use super::DataView;
 use super::binding::is_placed;
-use super::explain::name_of;
+use super::explain::{DataWait, name_of};
 use super::losses::is_stopped;
 use crate::store::State;
 
@@ -18,14 +18,14 @@ const NAMED_MAX: usize = 3;
 /// Maximum number of slots that the warnings of a service look at. Each task has its own reason, too.
 const CHECKED_MAX: usize = 256;
 
-/// Returns a message if a task waits for its data.
-pub(crate) fn wait_reason(state: &State, service: &Service, task: &Task) -> Option<String> {
+/// Returns why a task waits for its data, if it does.
+pub(crate) fn wait_reason<'a>(state: &'a State, service: &'a Service, task: &Task) -> Option<DataWait<'a>> {
     let revision = service.revision_of(task)?;
     let view = DataView::of(state, service, revision);
     if revision.task.data_mounts().next().is_none() && !view.writes_data() {
         return None;
     }
-    view.reason(task.slot, task.replaces)
+    view.wait(task.slot, task.replaces)
 }
 
 /// Returns whether a user has given other data to the slot of a task since its end. Its error then says

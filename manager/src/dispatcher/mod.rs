@@ -85,4 +85,6 @@ pub mod settings;
 mod tunnel;
 
 pub use error::DispatchError;
+#[cfg(test)]
+pub(crate) use node_monitor::DownReason;
 pub use service::Dispatcher;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_proto::model::{DAEMON_LOST, Moment, NODE_LEFT, Node, NodeDescription, NodeId, NodeState, NodeStatus};
+use skep_proto::model::{DownCause, Moment, Node, NodeDescription, NodeId, NodeState, NodeStatus};
 use skep_proto::pb;
 
 use super::absence::{self, Absences, DAEMON_AWAY};
@@ -104,6 +104,32 @@ pub struct NodeMonitor {
     absences: Absences,
     /// Until then, this leader is busy with returning agents, so a session can fail although its node works.
     busy_until: Moment,
+}
+
+/// Why the leader marks a node as down.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(crate) enum DownReason {
+    #[error("the node has left the swarm")]
+    Left,
+    /// Its machine has reported for this time without its daemon.
+    #[error("its daemon has been away for more than {}", seconds(*.0))]
+    DaemonLost(Duration),
+    #[error("{STOPPED}")]
+    Stopped,
+    #[error("no heartbeat for {}", seconds(*.0))]
+    Silent(Duration),
+}
+
+impl DownReason {
+    /// Returns the status of a node with this address.
+    pub(crate) fn status(self, address: &str) -> NodeStatus {
+        let down_cause = match self {
+            Self::Left => DownCause::Left,
+            Self::DaemonLost(_) => DownCause::DaemonLost,
+            Self::Stopped | Self::Silent(_) => DownCause::Unspecified,
+        };
+        NodeStatus { down_cause, ..NodeStatus::new(NodeState::Down, &self.to_string(), address) }
+    }
 }
 
 impl NodeMonitor {
@@ -234,7 +260,7 @@ impl NodeMonitor {
                 self.deadlines.clear(node);
                 let ended = fence::tasks_of_leaving_node(state, node, now);
                 let ended = (!ended.is_empty()).then_some(MonitorEffect::Write(PendingWrite::Statuses(ended)));
-                self.mark_down(state, node, now, NODE_LEFT).into_iter().chain(ended).collect()
+                self.mark_down(state, node, now, DownReason::Left).into_iter().chain(ended).collect()
             }
         }
     }
@@ -270,24 +296,21 @@ impl NodeMonitor {
     }
 
     fn expired(&mut self, state: &State, node: NodeId, heard: Moment, grace: Duration) -> Vec<MonitorEffect> {
-        let message = match self.last_state(state, node) {
-            _ if self.absences.is_overdue(node) => {
-                format!("{DAEMON_LOST} {}", seconds(absence::daemon_grace(state)))
-            }
-            Some(NodeState::Disconnected) if self.absences.heard(node).is_none() => STOPPED.to_owned(),
-            _ => format!("no heartbeat for {}", seconds(grace)),
+        let reason = match self.last_state(state, node) {
+            _ if self.absences.is_overdue(node) => DownReason::DaemonLost(absence::daemon_grace(state)),
+            Some(NodeState::Disconnected) if self.absences.heard(node).is_none() => DownReason::Stopped,
+            _ => DownReason::Silent(grace),
         };
-        let end_session = MonitorEffect::EndSession(node, end_session_because(&message));
-        [end_session].into_iter().chain(self.mark_down(state, node, heard, &message)).collect()
+        let end_session = MonitorEffect::EndSession(node, end_session_because(&reason.to_string()));
+        [end_session].into_iter().chain(self.mark_down(state, node, heard, reason)).collect()
     }
 
-    fn mark_down(&mut self, state: &State, node: NodeId, heard: Moment, message: &str) -> Option<MonitorEffect> {
+    fn mark_down(&mut self, state: &State, node: NodeId, heard: Moment, reason: DownReason) -> Option<MonitorEffect> {
         let known = state.node(node)?;
         self.fence.start(state, node, heard);
         self.absences.forget(node);
         self.written_states.insert(node, NodeState::Down);
-        let status = NodeStatus::new(NodeState::Down, message, &known.status.address);
-        Some(node_write(known, status, None))
+        Some(node_write(known, reason.status(&known.status.address), None))
     }
 
     /// Marks a node as disconnected after its agent has sent a `Goodbye` message. The node then

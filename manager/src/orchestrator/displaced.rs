@@ -133,7 +133,7 @@ impl<'a> Arrivals<'a> {
 fn was_stopped(view: &PlannerView<'_>, task: &Task) -> bool {
     !task.desired.is_live()
         && matches!(task.status.state, TaskState::Running | TaskState::Shutdown)
-        && (task.status.error.is_empty() || skep_proto::model::stop::is_kill_reason(&task.status.error))
+        && (task.status.error.is_empty() || task.status.is_killed_at_stop())
         && !lost_its_node(view, task)
 }
 

@@ -59,9 +59,9 @@ mod view;
 mod work_queue;
 
 pub use drain::PLACEMENT_TIME_MAX;
+pub use plan::{CHANGES_MAX, PROPOSED_MAX, REASONS_MAX, TaskPlan, plan};
 #[cfg(test)]
 pub(crate) use plan::{LeaderMemory, plan_as_leader};
-pub use plan::{CHANGES_MAX, PROPOSED_MAX, REASONS_MAX, TaskPlan, plan};
 pub use planner::{PlannedService, Planner, PlanningRound, RETRY_AFTER, TransactionBatch};
 pub use reaper::{ORPHANED_AFTER, plan_nodes};
 pub use run::{TOPICS, run};

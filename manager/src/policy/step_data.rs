@@ -56,7 +56,7 @@ impl State {
         let since = deployed_at.unwrap_or(run.started_at.0);
         let is_of_deploy = |record: &pb::VolumeBackup| {
             deployed_at.is_some_and(|at| {
-                (record.protected_since == 0 || record.protected_since >= at)
+                (!record.is_protected() || record.protected_since >= at)
                     && record.saved_at().is_none_or(|saved_at| saved_at >= at)
             })
         };
@@ -89,10 +89,10 @@ impl State {
         for claim in self.claims().of_service(&service.spec.name.folded()).filter(|it| self.claimant(it).is_some()) {
             let Some(record) = claim.mark.id.and_then(|id| self.backup_of_data(id)) else { continue };
             // The record of a stack that has just returned may not be protected again yet.
-            let returns = record.protected_since == 0 && claim.is_filled() && !claim.is_hold();
+            let returns = !record.is_protected() && claim.is_filled() && !claim.is_hold();
             let policy: BackupPolicy = policy_text(&service.spec.labels, &claim.target).parse().unwrap_or_default();
             let is_usable = |it: &pb::RepositoryStatus| {
-                (it.wanted_since > 0 || (returns && policy.uses(&it.target)))
+                (it.is_wanted() || (returns && policy.uses(&it.target)))
                     && self.backup_target(&it.target).is_some_and(pb::BackupTarget::is_active)
             };
             if record.repositories.iter().any(is_usable) {

@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_proto::model::stop::is_kill_reason;
 use skep_proto::model::{DesiredState, Moment, MovePhase, Service, Slot, Task, TaskState};
 use skep_proto::pb::{self, HandoverState};
 
@@ -125,7 +124,7 @@ impl HandoverJudge<'_> {
         if let Handover::Move(_) = handover {
             let stopped = tasks.iter().zip(&slots).filter(|(_, (role, _))| *role == SlotRole::Stopped);
             let mut former = stopped.filter_map(|(task, _)| self.state.task(task.replaces?));
-            let killed = former.find(|it| is_kill_reason(&it.status.error));
+            let killed = former.find(|it| it.status.is_killed_at_stop());
             found.warnings.extend(killed.map(|it| format!("{} was {}", slot_name(service, it.slot), it.status.error)));
         }
         for ((task, (role, fate)), is_awaited) in tasks.into_iter().zip(&slots).zip(awaited(&slots)) {

@@ -49,7 +49,7 @@ fn check_snapshots(state: &State, node: &Node) -> Result<(), ApiError> {
     // The automatic target keeps a node only for data whose own node is gone, too.
     let counts = |record: &pb::VolumeBackup, status: &pb::RepositoryStatus| {
         let home = NodeId::from_bytes(&record.node).ok().and_then(|id| state.node(id));
-        status.target != NODES || (record.protected_since > 0 && !home.is_some_and(|it| it.has_contact()))
+        status.target != NODES || (record.is_protected() && !home.is_some_and(|it| it.has_contact()))
     };
     let holds = |status: &pb::RepositoryStatus| status.holder == id || status.former_holders.contains(&id);
     let held = records.find(|record| record.repositories.iter().any(|it| holds(it) && counts(record, it)));

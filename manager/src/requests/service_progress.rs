@@ -8,7 +8,6 @@ mod tally;
 mod warnings;
 
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::stop::is_kill_reason;
 use skep_proto::model::{
     DesiredState, Freshness, Mode, Node, NodeId, NodeState, Service, ServiceId, Slot, Task, TaskFailure, TaskId,
     TaskState, UpdateState,
@@ -195,16 +194,19 @@ impl<'a> ServiceProgressBuilder<'a> {
     /// Explains why a task is not running. Returns the first of these that exists: the task's own
     /// error, the reason why the task waits, or the error of the slot's previous task. The previous
     /// task's error helps in a crash loop, where the newest task often has no error yet.
-    fn error<'b>(&'b self, task: &'b Task, slot_tasks: &[&'b Task]) -> &'b str {
+    fn error<'b>(&'b self, task: &'b Task, slot_tasks: &[&'b Task]) -> (&'b str, pb::TaskErrorCause) {
         let status = self.leader_state.status(task);
         if !status.error.is_empty() || status.state >= TaskState::Running {
-            return &status.error;
+            return (&status.error, status.cause);
         }
         let waiting = || self.leader_state.waiting(self.state, task);
         let died = || slot_tasks.iter().rev().find(|t| t.status.state.is_terminal() && self.is_current(t));
         let waiting = if status.state == TaskState::Pending { waiting() } else { node_problem(self.state, task) };
-        let explains = |t: &&&Task| !data::has_chosen_since(self.state, t) && !is_kill_reason(&t.status.error);
-        waiting.or_else(|| died().filter(explains).map(|t| &*t.status.error)).unwrap_or_default()
+        let explains = |t: &&&Task| !data::has_chosen_since(self.state, t) && !t.status.is_killed_at_stop();
+        match waiting {
+            Some(reason) => (reason, pb::TaskErrorCause::Unspecified),
+            None => died().filter(explains).map(|t| (&*t.status.error, t.status.cause)).unwrap_or_default(),
+        }
     }
 
     /// Returns a message if the update of a slot waits for a node whose daemon is away.
@@ -222,10 +224,16 @@ impl<'a> ServiceProgressBuilder<'a> {
         let status = self.leader_state.status(task);
         let held = wait_reason(self.state, task).or_else(|| placement_reason(self.state, task));
         let held = held.or_else(|| retry_reason(self.state, task).filter(|_| status.error.is_empty()));
-        let held = held.or_else(|| self.away_reason(task, slot_tasks));
-        let error = held.as_deref().unwrap_or_else(|| self.error(task, slot_tasks));
+        let (error, data_wait) = match held.or_else(|| self.away_reason(task, slot_tasks)) {
+            Some(reason) => (reason, data_choices(self.state, task)),
+            None => {
+                let (error, cause) = self.error(task, slot_tasks);
+                let is_missing = cause == pb::TaskErrorCause::DataMissing;
+                (error.to_owned(), is_missing.then(|| pb::DataWait { has_copy: true, ..Default::default() }))
+            }
+        };
         let state = pb::TaskState::from(status.state).into();
-        pb::SlotProgress { state, error: error.to_owned(), ..slot_place(self.state, slot, task.id, task.node) }
+        pb::SlotProgress { state, error, data_wait, ..slot_place(self.state, slot, task.id, task.node) }
     }
 }
 
@@ -299,7 +307,16 @@ pub fn placement_reason(state: &State, task: &Task) -> Option<String> {
         return Some("preempted by a task with a higher priority".to_owned());
     }
     let service = state.service(task.service).filter(|_| task.status.state == TaskState::Pending)?;
-    super::handover::wait_reason(state, task).or_else(|| data::wait_reason(state, service, task))
+    super::handover::wait_reason(state, task).or_else(|| Some(data::wait_reason(state, service, task)?.to_string()))
+}
+
+/// Returns the choices of a user, if only its data keeps a task from a node.
+fn data_choices(state: &State, task: &Task) -> Option<pb::DataWait> {
+    let is_pending = task.status.state == TaskState::Pending && !task.is_preempted;
+    if !is_pending || wait_reason(state, task).is_some() || super::handover::wait_reason(state, task).is_some() {
+        return None;
+    }
+    data::wait_reason(state, state.service(task.service)?, task)?.choices()
 }
 
 /// Returns why the newest task of a slot does not run, or an empty text.

@@ -46,6 +46,20 @@ pub(crate) struct RouteListing<'a> {
     chosen: BTreeMap<String, RouteOffer<'a>>,
 }
 
+/// The state of a route, with its reason.
+struct RouteObstacle {
+    state: RouteState,
+    message: String,
+    /// Whether the whole edge of a node does not work.
+    has_failed_edge: bool,
+}
+
+impl RouteObstacle {
+    fn new(state: RouteState, message: String) -> Self {
+        Self { state, message, has_failed_edge: false }
+    }
+}
+
 impl<'a> RouteListing<'a> {
     pub(crate) fn new(state: &'a State, table: &'a RouteTable, reports: &'a EdgeReports) -> Self {
         Self { state, table, reports, chosen: chosen_routes(state) }
@@ -65,9 +79,9 @@ impl<'a> RouteListing<'a> {
         let settings = self.state.edge_settings();
         let absence = self.absence().unwrap_or_default();
         let entry = |(service, route): (&Service, &pb::HttpRoute)| {
-            let (state, message) = self
-                .obstacle(service, route)
-                .unwrap_or_else(|| (RouteState::Ready, self.hidden_wildcard(route).unwrap_or_else(|| absence.clone())));
+            let warning = || self.hidden_wildcard(route).unwrap_or_else(|| absence.clone());
+            let RouteObstacle { state, message, has_failed_edge } =
+                self.obstacle(service, route).unwrap_or_else(|| RouteObstacle::new(RouteState::Ready, warning()));
             let hosts = route.hosts().filter(|_| route.tls() != RouteTls::Off);
             pb::RouteEntry {
                 route: Some(route.clone()),
@@ -76,6 +90,7 @@ impl<'a> RouteListing<'a> {
                 url: route.url(&settings),
                 state: state.into(),
                 message,
+                has_failed_edge,
                 is_asleep: self.state.is_in_sleeping_stack(service),
                 ready_tasks: u32::try_from(self.nodes_of(service).len()).unwrap_or(u32::MAX),
                 certificates: hosts.map(|host| self.state.certificate_status(host, now)).collect(),
@@ -119,49 +134,55 @@ impl<'a> RouteListing<'a> {
         waits && !self.nodes_of(service).is_empty()
     }
 
-    fn obstacle(&self, service: &Service, route: &pb::HttpRoute) -> Option<(RouteState, String)> {
+    fn obstacle(&self, service: &Service, route: &pb::HttpRoute) -> Option<RouteObstacle> {
         let name = &service.spec.name;
         if let Some(other) = self.chosen.get(&route.key()).filter(|other| other.service.id != service.id) {
             let other = &other.service.spec.name;
-            return Some((RouteState::Shadowed, format!("service {other} has the same route, and gets its requests")));
+            return Some(RouteObstacle::new(
+                RouteState::Shadowed,
+                format!("service {other} has the same route, and gets its requests"),
+            ));
         }
         if is_stopped(service) {
-            return Some((RouteState::Stopped, format!("service {name} is scaled to zero")));
+            return Some(RouteObstacle::new(RouteState::Stopped, format!("service {name} is scaled to zero")));
         }
         if let Some(other) = stand_in(self.state, &self.chosen, service, route) {
             let why = format!("service {} gets its requests until a new task of {name} runs", other.spec.name);
-            return Some((RouteState::Pending, why));
+            return Some(RouteObstacle::new(RouteState::Pending, why));
         }
         if self.is_withheld(service, route) {
             let why = format!(
                 "service {name} serves its earlier routes until its update works; see `skep service ps {name}`"
             );
-            return Some((RouteState::Pending, why));
+            return Some(RouteObstacle::new(RouteState::Pending, why));
         }
         let mut needed = vec![service];
         if let Some(auth) = route.auth_service() {
             let Some(other) = self.state.service_by_name(auth.service) else {
                 let why = format!("service {} for forward auth does not exist; see `skep service ls`", auth.service);
-                return Some((RouteState::Failed, why));
+                return Some(RouteObstacle::new(RouteState::Failed, why));
             };
             needed.push(other);
         }
         self.obstacle_on_nodes(route, &needed).or_else(|| {
             let name = &needed.iter().find(|it| self.nodes_of(it).is_empty() && !self.state.is_asleep(it))?.spec.name;
-            Some((RouteState::Pending, format!("service {name} has no running task; see `skep service ps {name}`")))
+            Some(RouteObstacle::new(
+                RouteState::Pending,
+                format!("service {name} has no running task; see `skep service ps {name}`"),
+            ))
         })
     }
 
     /// Returns the worst fault of the nodes that accept clients or run a task of these services.
-    fn obstacle_on_nodes(&self, route: &pb::HttpRoute, services: &[&Service]) -> Option<(RouteState, String)> {
+    fn obstacle_on_nodes(&self, route: &pb::HttpRoute, services: &[&Service]) -> Option<RouteObstacle> {
         let key = route.key();
         let [Some(rules), Some(target)] = item_keys(&key).map(|key| self.table.items.get(&key).map(|it| it.0)) else {
-            return Some((RouteState::Pending, "the leader has not sent the route yet".to_owned()));
+            return Some(RouteObstacle::new(RouteState::Pending, "the leader has not sent the route yet".to_owned()));
         };
         let mut nodes: Vec<&Node> = self.table.public.iter().filter_map(|id| Some(&**self.state.node(*id)?)).collect();
         if nodes.iter().all(|node| node.status.state == NodeState::Down) {
             let why = "no running node accepts clients; see `skep node ls` and `skep swarm update --edge-constraint`";
-            return Some((RouteState::Failed, why.to_owned()));
+            return Some(RouteObstacle::new(RouteState::Failed, why.to_owned()));
         }
         nodes.extend(services.iter().flat_map(|service| self.nodes_of(service)));
         let subjects = ["", key.as_str(), route.auth_service().map_or("", |auth| auth.address)];
@@ -177,11 +198,12 @@ impl<'a> RouteListing<'a> {
                 let part = if is_auth { format!("forward auth at {} fails: ", fault.subject) } else { String::new() };
                 let message = format!("{part}on node {name}, {}", fault.message);
                 if !fault.is_temporary {
-                    return Some((RouteState::Failed, message));
+                    let has_failed_edge = fault.subject.is_empty();
+                    return Some(RouteObstacle { state: RouteState::Failed, message, has_failed_edge });
                 }
                 pending = Some(message);
             }
         }
-        pending.map(|message| (RouteState::Pending, message))
+        pending.map(|message| RouteObstacle::new(RouteState::Pending, message))
     }
 }

@@ -44,7 +44,12 @@ fn filter_of(rejection: Rejection<'_>) -> usize {
 pub(super) fn explain(need: &TaskRequirements<'_>, nodes: &NodeSet<'_>, of: impl Iterator<Item = usize>) -> String {
     let mut found: Vec<(usize, usize, Vec<String>)> =
         (0..FILTERS.len()).map(|filter| (filter, 0, Vec::new())).collect();
+    let mut paused = None;
     for (index, rejection) in of.filter_map(|index| Some((index, need.room(nodes, index).err()?))) {
+        let node = nodes.get(index).node;
+        if matches!(rejection, Rejection::Unavailable) && is_paused(node) {
+            paused.get_or_insert(&node.description.hostname);
+        }
         let (_, count, named) = &mut found[filter_of(rejection)];
         *count += 1;
         if named.len() < NAMED_MAX {
@@ -62,7 +67,12 @@ pub(super) fn explain(need: &TaskRequirements<'_>, nodes: &NodeSet<'_>, of: impl
         counted.push(format!("{before}{count} node{}{after}", if count == 1 { "" } else { "s" }));
         details.extend(named);
         details.extend((count > NAMED_MAX).then(|| format!("{} more", count - NAMED_MAX)));
-        remedies.push(remedy);
+        remedies.push(match paused {
+            Some(name) if filter == filter_of(Rejection::Unavailable) => {
+                format!("run `skep node update --availability active {}`", skep_common::terminal::quote(name))
+            }
+            _ => remedy.to_owned(),
+        });
     }
     format!("no suitable node ({}): {}; {}", counted.join("; "), details.join("; "), remedies.join(", or "))
 }
@@ -98,6 +108,10 @@ fn detail(need: &TaskRequirements<'_>, nodes: &NodeSet<'_>, index: usize, reject
         Rejection::Port => "has another task with this port".to_owned(),
         Rejection::Replicas(max) => format!("has {max} already"),
     }
+}
+
+fn is_paused(node: &Node) -> bool {
+    node.status.state == NodeState::Ready && node.spec.availability == Availability::Pause
 }
 
 /// Returns why a node does not accept tasks.

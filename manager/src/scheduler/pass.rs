@@ -7,7 +7,7 @@ use skep_proto::model::{Moment, NodeId, Seed};
 
 use super::claims::ClaimSearch;
 use super::plan::{SchedulePlan, plan_with};
-use crate::store::{Change, ChangedObjects, State, Transaction, WaitingGroup};
+use crate::store::{Change, ChangedObjects, PlacementWait, State, Transaction, WaitingGroup};
 
 /// Maximum time between two passes, even if nothing changes. If the notification about a change is
 /// lost, tasks wait at most this long.
@@ -20,7 +20,7 @@ pub const RETRY_AFTER: Duration = Duration::from_millis(50);
 #[derive(Debug, Default)]
 pub struct Scheduler {
     /// The reasons why tasks wait, from the last complete pass.
-    reasons: Vec<(WaitingGroup, String)>,
+    reasons: Vec<(WaitingGroup, PlacementWait)>,
     claims: ClaimSearch,
     /// The nodes that the others cannot reach. They get new tasks last.
     pub(super) unreachable: BTreeSet<NodeId>,
@@ -30,7 +30,7 @@ pub struct Scheduler {
 #[derive(Debug)]
 pub struct SchedulePass {
     /// The reasons why tasks wait, if they have changed.
-    pub reasons: Option<Vec<(WaitingGroup, String)>>,
+    pub reasons: Option<Vec<(WaitingGroup, PlacementWait)>>,
     /// The transaction to propose, if any task was placed or preempted, or if claims are due.
     pub transaction: Option<Transaction>,
     /// Maximum time until the next pass if nothing changes.

@@ -16,9 +16,8 @@ use super::volumes::{
     by_ties, has_other_writer, node_with_kept_files, report_deadline, waits_for_other_replica,
     waits_for_removed_service,
 };
-use crate::data::REPORT_WAIT;
 use crate::data::{DataView, is_tied_to_data};
-use crate::store::{Change, ClaimKey, State, TaskPlacement, Transaction, WaitingGroup};
+use crate::store::{Change, ClaimKey, PlacementWait, State, TaskPlacement, Transaction, WaitingGroup};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
 /// applying it blocks readers of the state for a few milliseconds. The next pass follows
@@ -36,7 +35,7 @@ pub struct SchedulePlan {
     pub placed: Vec<TaskPlacement>,
     /// The groups in which some tasks got no node, and for each group the reason why these tasks
     /// wait.
-    pub waiting: Vec<(WaitingGroup, String)>,
+    pub waiting: Vec<(WaitingGroup, PlacementWait)>,
     /// Whether the pass has checked every task. Otherwise another pass must follow.
     pub complete: bool,
     /// The changes that stop low-priority tasks.
@@ -118,19 +117,6 @@ struct PassBuilder<'a> {
     plan: SchedulePlan,
 }
 
-/// Reasons why tasks wait.
-const REMOVED_NODE: &str = "no suitable node (the only possible node was removed)";
-const BUSY_VOLUMES: &str = "waits for a task of the removed service to release the volumes";
-const OTHER_WRITER: &str = "waits for the previous task of its slot to release the volumes";
-const OTHER_REPLICA: &str = "waits for another replica to stop and release the volumes";
-const FORMER_WRITER: &str = "waits for a task of another service to stop and release the volumes";
-const UNSETTLED: &str = "waits, because the managers keep changing their record of its data; please report this fault";
-const NO_REPORTS: &str = "waits for the nodes to report which of them has its host paths";
-const SNAPSHOT_FIRST: &str = "waits for a snapshot of the data, unless it stalls for 30 seconds";
-const PARTNER_FIRST: &str = "waits for the node of a service with the same data";
-const VOLUME_MOVES: &str = "waits for the move of its volumes; see `skep volume ls --cluster`";
-const ROOM_SOON: &str = "waits for other tasks to stop and free their resources";
-
 /// The tasks of one group that could not be placed. The tasks of a group have the same service and
 /// the same spec version, and therefore the same requirements.
 #[derive(Debug, Default)]
@@ -141,7 +127,7 @@ struct Unplaced {
     bound: Vec<usize>,
     /// The nodes whose bound tasks wait although they may fit, each with the reason. The key `None`
     /// stands for the tasks that are not bound.
-    blocked: BTreeMap<Option<NodeId>, &'static str>,
+    blocked: BTreeMap<Option<NodeId>, PlacementWait>,
 }
 
 impl<'a> PassBuilder<'a> {
@@ -216,7 +202,7 @@ impl<'a> PassBuilder<'a> {
         self.addresses.spend(revision, self.plan.placed.len() - placed_before);
         let mut reasons = self.handle_unplaced(service, &need, left);
         if let Some(reason) = self.addresses.explain(state, revision).filter(|_| room < waiting) {
-            reasons.entry(None).or_insert(reason);
+            reasons.entry(None).or_insert(PlacementWait::NoSuitableNode(reason.into()));
         }
         let waits_for_neighbor = !reasons.is_empty() && need.neighbors.iter().any(|(rule, _)| !rule.is_anti);
         self.plan.waiting.extend(reasons.into_iter().map(|(node, reason)| ((service.id, version, node), reason)));
@@ -250,7 +236,7 @@ impl<'a> PassBuilder<'a> {
             }
             let node = task.node.or(binding.map(|binding| binding.node));
             if state.waits_for_move(task, node) {
-                left.blocked.insert(node, VOLUME_MOVES);
+                left.blocked.insert(node, PlacementWait::VolumeMoves);
                 continue;
             }
             if self.follow_unreported_writer(need, task, node, &mut left) {
@@ -267,16 +253,16 @@ impl<'a> PassBuilder<'a> {
             match self.nodes.find(node) {
                 Some(index) if has_volumes && busy.contains(&(node, task.slot)) => {
                     self.hold_room(need, index);
-                    left.blocked.insert(Some(node), BUSY_VOLUMES);
+                    left.blocked.insert(Some(node), PlacementWait::BusyVolumes);
                 }
                 Some(_) if has_volumes && has_other_writer(state, task, node) => {
-                    left.blocked.insert(Some(node), OTHER_WRITER);
+                    left.blocked.insert(Some(node), PlacementWait::OtherWriter);
                 }
                 Some(index) if need.room(&self.nodes, index).is_ok() => self.place(need, task, index),
                 // A move for rebalancing is optional, so it must not preempt other tasks.
                 Some(_) if task.is_move => {}
                 Some(index) => left.bound.push(index),
-                None => drop(left.blocked.insert(Some(node), REMOVED_NODE)),
+                None => drop(left.blocked.insert(Some(node), PlacementWait::RemovedNode)),
             }
         }
         free.truncate(self.remaining());
@@ -311,7 +297,7 @@ impl<'a> PassBuilder<'a> {
             Some(index) => self.place(need, task, index),
             // The usual rules explain the lack of room, and preempt other tasks.
             None if !(0..self.nodes.len()).any(has_room) => return false,
-            None => drop(left.blocked.insert(bound_to, REPORT_WAIT)),
+            None => drop(left.blocked.insert(bound_to, PlacementWait::FirstWrites)),
         }
         true
     }
@@ -323,33 +309,33 @@ impl<'a> PassBuilder<'a> {
         (service, need): (&Service, &TaskRequirements<'_>),
         task: &Task,
         busy: &BTreeSet<(NodeId, Slot)>,
-    ) -> Option<&'static str> {
+    ) -> Option<PlacementWait> {
         // The removal of a service drops the claims that have kept its tasks from the data of others.
         if service.removing && service.spec.task.data_mounts().next().is_some() {
-            return Some("the service is being removed");
+            return Some(PlacementWait::RemovedService);
         }
         if self.unsettled.iter().any(|(.., name)| name.eq_ignore_ascii_case(service.spec.name.as_str())) {
-            return Some(UNSETTLED);
+            return Some(PlacementWait::UnsettledClaims);
         }
         if let Some(end) = need.data.ends_at {
             self.wake_at(end);
         }
         if let Some(end) = report_deadline(self.state, service, task).filter(|end| *end > self.now) {
             self.wake_at(end);
-            return Some(NO_REPORTS);
+            return Some(PlacementWait::NoReports);
         }
         if let Some(end) = self.state.snapshot_wait(service, self.now).map(|wait| wait.until) {
             self.wake_at(end);
-            return Some(SNAPSHOT_FIRST);
+            return Some(PlacementWait::SnapshotFirst);
         }
         if self.decided.contains(&service.id) {
-            return Some(PARTNER_FIRST);
+            return Some(PlacementWait::PartnerFirst);
         }
         if waits_for_other_replica(self.state, service, task, need.data.only_node()) {
-            return Some(OTHER_REPLICA);
+            return Some(PlacementWait::OtherReplica);
         }
         if self.state.awaits_former_writer(service) {
-            return Some(FORMER_WRITER);
+            return Some(PlacementWait::FormerWriter);
         }
         if busy.is_empty() {
             return None;
@@ -359,7 +345,7 @@ impl<'a> PassBuilder<'a> {
         if let Some(index) = only.filter(|_| waits).and_then(|node| self.nodes.find(node)) {
             self.hold_room(need, index);
         }
-        waits.then_some(BUSY_VOLUMES)
+        waits.then_some(PlacementWait::BusyVolumes)
     }
 
     /// Keeps other services of this pass out of the room that a waiting task will need.
@@ -407,19 +393,20 @@ impl<'a> PassBuilder<'a> {
         service: &Service,
         need: &TaskRequirements<'_>,
         mut left: Unplaced,
-    ) -> BTreeMap<Option<NodeId>, String> {
+    ) -> BTreeMap<Option<NodeId>, PlacementWait> {
         let all = self.nodes.len();
         // Create the explanations first, because the preemption below reserves resources and would
         // distort them.
-        let mut reasons: BTreeMap<_, _> = left.blocked.iter().map(|(node, why)| (*node, (*why).into())).collect();
+        let mut reasons = std::mem::take(&mut left.blocked);
         let has_volumes = !left.bound.is_empty() && is_tied_to_data(service, need.revision);
         let hint = if has_volumes { "; a slot runs only on the node with its data" } else { "" };
         let bound: BTreeSet<usize> = left.bound.iter().copied().collect();
         for index in &bound {
-            reasons.insert(Some(self.nodes.get(*index).id), explain(need, &self.nodes, [*index].into_iter()) + hint);
+            let text = explain(need, &self.nodes, [*index].into_iter()) + hint;
+            reasons.insert(Some(self.nodes.get(*index).id), PlacementWait::NoSuitableNode(text.into()));
         }
         if left.free > 0 {
-            reasons.insert(None, explain(need, &self.nodes, 0..all));
+            reasons.insert(None, PlacementWait::NoSuitableNode(explain(need, &self.nodes, 0..all).into()));
         }
         if need.priority == 0 || (left.free == 0 && bound.is_empty()) {
             return reasons;
@@ -431,12 +418,12 @@ impl<'a> PassBuilder<'a> {
         }
         left.bound.retain(|index| self.preemption.make_room(&mut self.nodes, need, 1, std::iter::once(*index)) == 0);
         for index in bound.difference(&left.bound.into_iter().collect()) {
-            reasons.insert(Some(self.nodes.get(*index).id), ROOM_SOON.to_owned());
+            reasons.insert(Some(self.nodes.get(*index).id), PlacementWait::RoomSoon);
         }
         if left.free > 0 {
             let first = self.random_index(all);
             if self.preemption.make_room(&mut self.nodes, need, left.free, (first..all).chain(0..first)) == left.free {
-                reasons.insert(None, ROOM_SOON.to_owned());
+                reasons.insert(None, PlacementWait::RoomSoon);
             }
         }
         reasons

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_proto::model::data_mark::is_wait_for_data;
 use skep_proto::model::stack::StackContent;
 use skep_proto::model::{self, Moment, Service, ServiceId, ServiceSpec, TaskState};
 use skep_proto::pb::{self, DependencyCondition, UpdateState};
@@ -83,7 +82,7 @@ fn lacks_only_nodes(state: &State, service: &Service, progress: &pb::ServiceProg
     let is_settled = |it: &model::UpdateStatus| it.state == model::UpdateState::Completed && it.failure.is_none();
     let unplaced = progress.slots.iter().filter(|slot| slot.state() == pb::TaskState::Pending);
     let missing = progress.desired.saturating_sub(progress.running + progress.done) as usize;
-    let waits_for_node = || progress.slots.iter().any(|slot| is_wait_for_data(&slot.error)) || is_limited(service);
+    let waits_for_node = || progress.slots.iter().any(|slot| slot.data_wait.is_some()) || is_limited(service);
     progress.job.is_none()
         && service.update_status.as_ref().is_some_and(is_settled)
         && progress.leftover == 0

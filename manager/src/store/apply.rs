@@ -150,7 +150,8 @@ impl<'a> ApplyContext<'a> {
     }
 
     #[expect(clippy::too_many_lines, reason = "one table, with an arm for each kind of change")]
-    fn apply_change(&mut self, change: Change) -> Result<(), Refusal> {
+    fn apply_change(&mut self, mut change: Change) -> Result<(), Refusal> {
+        super::migrate::causes::complete_change(&mut change);
         match change {
             Change::PutCluster(cluster) => self.put_cluster(*cluster),
             Change::UseToken(token) => self.use_token(&token.0),

@@ -181,7 +181,8 @@ impl StateBuilder {
     ///
     /// # Errors
     /// If an object cannot be read, occurs twice, or refers to an unknown revision.
-    pub fn add(&mut self, chunk: SnapshotChunk) -> Result<(), StateBuildError> {
+    pub fn add(&mut self, mut chunk: SnapshotChunk) -> Result<(), StateBuildError> {
+        super::migrate::causes::complete_chunk(&mut chunk);
         if let Some(cluster) = chunk.cluster {
             self.state.set_cluster(Some(Arc::new((*cluster).try_into()?)));
         }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::{Moment, NodeId, ServiceId, Task, TaskId, TaskStatus};
 
+use super::placement_wait::PlacementWait;
 use super::state::State;
 
 /// Identifies tasks that wait for the same reason: their service, their spec version, and the only
@@ -24,7 +25,7 @@ const COPY_LIFE_MS: u64 = 20_000;
 #[derive(Debug, Default)]
 pub struct LeaderState {
     statuses: BTreeMap<TaskId, TaskStatus>,
-    waiting: BTreeMap<WaitingGroup, Box<str>>,
+    waiting: BTreeMap<WaitingGroup, PlacementWait>,
     clocks: BTreeMap<NodeId, i64>,
     credentials: BTreeMap<NodeId, NodeCredentials>,
     renewals: BTreeSet<NodeId>,
@@ -56,7 +57,12 @@ impl LeaderState {
     /// Returns the reason why the scheduler has not placed this task yet.
     #[must_use]
     pub fn waiting(&self, state: &State, task: &Task) -> Option<&str> {
-        let reason = |node| self.waiting.get(&(task.service, task.spec_version, node)).map(AsRef::as_ref);
+        self.placement_wait(state, task).map(PlacementWait::text)
+    }
+
+    /// Like [`Self::waiting`], for a decision.
+    pub(crate) fn placement_wait(&self, state: &State, task: &Task) -> Option<&PlacementWait> {
+        let reason = |node| self.waiting.get(&(task.service, task.spec_version, node));
         let node = task.node.or_else(|| Some(state.volume_binding(state.service(task.service)?, task)?.node));
         node.and_then(|node| reason(Some(node))).or_else(|| reason(None))
     }
@@ -148,9 +154,8 @@ impl LeaderState {
     }
 
     /// Replaces all reasons why tasks wait. Returns the services whose reasons changed.
-    pub(crate) fn set_waiting_reasons(&mut self, waiting: Vec<(WaitingGroup, String)>) -> BTreeSet<ServiceId> {
-        let now: BTreeMap<_, Box<str>> = waiting.into_iter().map(|(group, why)| (group, why.into())).collect();
-        let before = std::mem::replace(&mut self.waiting, now);
+    pub(crate) fn set_waiting_reasons(&mut self, waiting: Vec<(WaitingGroup, PlacementWait)>) -> BTreeSet<ServiceId> {
+        let before = std::mem::replace(&mut self.waiting, waiting.into_iter().collect());
         let new = self.waiting.iter().filter(|(group, why)| before.get(group) != Some(*why));
         let gone = before.keys().filter(|group| !self.waiting.contains_key(group));
         new.map(|(group, _)| group).chain(gone).map(|(service, ..)| *service).collect()

@@ -92,6 +92,7 @@ mod network_entry;
 mod network_index;
 mod object_table;
 mod pauses;
+mod placement_wait;
 mod port;
 mod read_guard;
 mod releases;
@@ -127,6 +128,7 @@ pub use leader_state::{LeaderState, NodeCredentials, RotationProgress, WaitingGr
 pub use load::{ClusterLoad, MeasuredLoad};
 pub(crate) use network_index::SMALL_SWARM_MAX;
 pub use network_index::{NetworkIndex, NetworkMember, SharedSetting, is_ready};
+pub use placement_wait::PlacementWait;
 pub use read_guard::ReadGuard;
 pub(crate) use releases::{Release, ReleaseFact};
 pub use retired::RetiredReason;

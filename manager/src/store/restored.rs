@@ -105,6 +105,7 @@ impl State {
             node.status.state = NodeState::Down;
             node.status.since = now;
             node.status.message = "it belongs to the original of this trial".to_owned();
+            node.status.down_cause = skep_proto::model::DownCause::Unspecified;
             // Without any text, the node would count as one that has never connected.
             node.status.address = "unknown".to_owned();
             node.description.data_path_address = None;

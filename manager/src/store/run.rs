@@ -272,7 +272,7 @@ impl Store {
     }
 
     /// Sets the reasons why groups of unassigned tasks wait. Removes all earlier reasons.
-    pub fn set_waiting_reasons(&self, waiting: Vec<(WaitingGroup, String)>) {
+    pub fn set_waiting_reasons(&self, waiting: Vec<(WaitingGroup, super::PlacementWait)>) {
         let changed = self.inner.leader_state.write().set_waiting_reasons(waiting);
         self.inner.services.wake(&changed);
     }

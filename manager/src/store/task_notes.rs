@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::stop::is_kill_reason;
 use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
 use skep_proto::model::{Moment, NodeId, ServiceId, Slot, Task, TaskId, TaskSpec, TaskState};
 use skep_proto::pb;
@@ -85,7 +84,7 @@ impl TaskNotes {
 }
 
 fn kill_of(state: &State, task: &Task) -> Option<TaskKill> {
-    let service = state.service(task.service).filter(|_| is_kill_reason(&task.status.error))?;
+    let service = state.service(task.service).filter(|_| task.status.is_killed_at_stop())?;
     let own = &service.revision_of(task)?.task;
     // A user who allows less than a second wants the kill.
     if own.container.stop_grace.as_secs() == 0 {

@@ -71,6 +71,7 @@ impl TryFrom<pb::NodeStatus> for NodeStatus {
     fn try_from(status: pb::NodeStatus) -> Result<Self, ConvertError> {
         Ok(Self {
             state: status.state(),
+            down_cause: status.down_cause(),
             message: status.message,
             address: status.address,
             since: Moment(status.since),
@@ -89,6 +90,7 @@ impl From<&NodeStatus> for pb::NodeStatus {
         Self {
             state: status.state.into(),
             message: status.message.clone(),
+            down_cause: status.down_cause.into(),
             address: status.address.clone(),
             since: status.since.0,
             number: status.number.into(),

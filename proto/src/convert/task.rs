@@ -54,6 +54,7 @@ impl TryFrom<pb::TaskStatus> for TaskStatus {
         Ok(Self {
             state: state.try_into()?,
             at: Moment(status.at),
+            cause: status.cause(),
             message: status.message.into(),
             error: status.error.into(),
             exit_code: status.exit_code,
@@ -77,6 +78,7 @@ impl From<&TaskStatus> for pb::TaskStatus {
             at: status.at.0,
             message: copy(&status.message),
             error: copy(&status.error),
+            cause: status.cause.into(),
             exit_code: status.exit_code,
             pid: status.pid,
             container_id: copy(&status.container_id),

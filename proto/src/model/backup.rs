@@ -2,14 +2,11 @@
 
 use std::fmt;
 
-use super::NodeId;
+use super::{Moment, NodeId};
 use crate::pb::{self, BackupJobPhase};
 
 /// The location of the target that consists of the other nodes, and the name of the automatic target.
 pub const NODES: &str = "nodes";
-
-/// A part of the error of a holder that has no room.
-pub const HOLDER_FULL: &str = "its disk is too full";
 
 /// The label of a template in a trial restore, with the addresses that its tasks may reach. No stored service has it.
 pub const TRIAL_LABEL: &str = "skep.template.trial";
@@ -105,6 +102,18 @@ impl pb::BackupTarget {
 }
 
 impl pb::VolumeBackup {
+    /// Returns whether a service needs further snapshots of the volume.
+    #[must_use]
+    pub fn is_protected(&self) -> bool {
+        self.protected_since > 0
+    }
+
+    /// Returns whether any target has a snapshot.
+    #[must_use]
+    pub fn has_snapshot(&self) -> bool {
+        self.repositories.iter().any(pb::RepositoryStatus::has_snapshot)
+    }
+
     /// Returns the time of the newest snapshot in any target.
     #[must_use]
     pub fn saved_at(&self) -> Option<u64> {
@@ -118,7 +127,57 @@ impl pb::VolumeBackup {
     }
 }
 
+/// The state of a job, with the figures that only this state has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackupJobState {
+    /// Another job uses one of its volumes.
+    Queued,
+    /// It has the lease on its repositories.
+    Active(BackupJobPhase),
+    /// It has succeeded.
+    Done {
+        /// The time of its end.
+        at: Moment,
+    },
+    /// It has failed.
+    Failed {
+        /// The time of its end.
+        at: Moment,
+        /// The cause of its error.
+        failure: pb::BackupFailure,
+    },
+}
+
 impl pb::BackupJob {
+    /// Returns the state of the job.
+    #[must_use]
+    pub fn state(&self) -> BackupJobState {
+        match self.phase() {
+            BackupJobPhase::Queued => BackupJobState::Queued,
+            BackupJobPhase::Done => BackupJobState::Done { at: Moment(self.ended_at) },
+            BackupJobPhase::Failed => BackupJobState::Failed { at: Moment(self.ended_at), failure: self.failure() },
+            phase => BackupJobState::Active(phase),
+        }
+    }
+
+    /// Returns whether the job has failed for this cause.
+    #[must_use]
+    pub fn has_failed_for(&self, cause: pb::BackupFailure) -> bool {
+        matches!(self.state(), BackupJobState::Failed { failure, .. } if failure == cause)
+    }
+
+    /// Returns the time at which a safety snapshot fails. Without one, no step waits for it, or its step has no limit.
+    #[must_use]
+    pub fn deadline(&self) -> Option<Moment> {
+        (self.awaited_until > 0).then_some(Moment(self.awaited_until))
+    }
+
+    /// Returns whether the job uses the repository of the record with this name.
+    #[must_use]
+    pub fn uses_backup(&self, name: &str) -> bool {
+        self.volumes.iter().any(|volume| volume.backup == name)
+    }
+
     /// Returns the node that does the work.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
@@ -134,13 +193,13 @@ impl pb::BackupJob {
     /// Returns whether the job is done or has failed.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        self.phase() >= BackupJobPhase::Done
+        matches!(self.state(), BackupJobState::Done { .. } | BackupJobState::Failed { .. })
     }
 
     /// Returns whether the job has begun and not ended.
     #[must_use]
     pub fn is_active(&self) -> bool {
-        self.phase() > BackupJobPhase::Queued && !self.has_ended()
+        matches!(self.state(), BackupJobState::Active(_))
     }
 
     /// Returns the job in another phase.
@@ -157,9 +216,6 @@ impl pb::JobRepository {
         self.target.as_ref().map_or("", |target| &target.name)
     }
 }
-
-/// Part of the error of a restore that has met a damaged snapshot.
-pub const NOTHING_REPLACED: &str = "nothing was replaced, and the intact files are in";
 
 impl pb::SafetySnapshot {
     /// Returns whether the snapshot does not exist.

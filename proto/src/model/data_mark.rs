@@ -65,13 +65,6 @@ pub fn replica_key(service: &str, slot: u32) -> String {
     format!("{}.{slot}", service.to_ascii_lowercase())
 }
 
-/// Returns whether the managers give this reason for a task that waits for its data. Each such
-/// reason names the way out.
-#[must_use]
-pub fn is_wait_for_data(reason: &str) -> bool {
-    reason.contains("skep service start-empty")
-}
-
 #[cfg(test)]
 mod tests {
     use super::DataContent::{Empty, Filled, Scratch};

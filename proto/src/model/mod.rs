@@ -66,6 +66,7 @@ pub mod one_off;
 pub mod placement;
 pub mod recovery_key;
 pub mod redact;
+pub mod repository;
 pub mod rights;
 pub mod rollout;
 pub mod route;
@@ -104,8 +105,8 @@ pub use mount::{Mount, MountKind};
 pub use name::{NameError, ServiceName};
 pub use network::{AttachedContainer, EndpointMode, NetworkAddress, NetworkAttachment, NetworkContent, NetworkProblem};
 pub use node::{
-    Availability, DAEMON_LOST, KeptVolumes, KeyFingerprint, ManagerStatus, NODE_LEFT, Node, NodeDescription, NodeRole,
-    NodeSpec, NodeState, NodeStatus, Platform, ReportedProtocol,
+    Availability, DownCause, KeptVolumes, KeyFingerprint, ManagerStatus, Node, NodeDescription, NodeRole, NodeSpec,
+    NodeState, NodeStatus, Platform, ReportedProtocol,
 };
 pub use object::{FileContent, Object, ObjectContent, ObjectError, ObjectKind, ObjectSpec};
 pub use placement::{Affinity, GenericResource, MoveStatus, Placement, PlacementStatus, Strategy, VolumeNode};

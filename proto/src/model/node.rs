@@ -17,6 +17,7 @@ use super::network::AttachedContainer;
 use super::placement::GenericResource;
 use super::spec::Resources;
 use super::volume_move::VolumeMove;
+pub use crate::pb::DownCause;
 pub use crate::pb::{KeptVolumes, ManagerStatus, NodeState};
 
 /// A node and its state in the cluster.
@@ -212,6 +213,8 @@ pub struct NodeStatus {
     pub state: NodeState,
     /// The reason in a few words.
     pub message: String,
+    /// The cause of the message, if the node is down.
+    pub down_cause: DownCause,
     /// Address from which the node last connected.
     pub address: String,
     /// Time of the last state change, by the leader's clock. The store sets this field, and ignores
@@ -243,6 +246,7 @@ impl NodeStatus {
         Self {
             state,
             message: message.to_owned(),
+            down_cause: DownCause::Unspecified,
             address: address.to_owned(),
             since: Moment(0),
             number: 0,
@@ -255,19 +259,12 @@ impl NodeStatus {
     }
 }
 
-/// Status message of a node that has left the swarm. The message is persisted with the node, so
-/// future leaders also know that the node has left.
-pub const NODE_LEFT: &str = "the node has left the swarm";
-
-/// Start of the status message of a node that is down although its machine has reported.
-pub const DAEMON_LOST: &str = "its daemon has been away for more than";
-
 impl Node {
     /// Returns whether the node has left the swarm permanently. Its machine can join again, but as
     /// a new node.
     #[must_use]
     pub fn has_left(&self) -> bool {
-        self.status.state == NodeState::Down && self.status.message == NODE_LEFT
+        self.status.state == NodeState::Down && self.status.down_cause == DownCause::Left
     }
 
     /// Returns whether the node has joined but never connected. The node's address is stored at the

@@ -48,7 +48,7 @@ pub fn kill_reason(grace: Duration) -> String {
     )
 }
 
-/// Returns whether the error of a task is a [`kill_reason`].
+/// Returns whether the error of an exit on this node is a [`kill_reason`]. The managers read the cause of a status.
 #[must_use]
 pub fn is_kill_reason(error: &str) -> bool {
     error.starts_with(KILLED)

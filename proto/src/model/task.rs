@@ -208,6 +208,8 @@ pub struct TaskStatus {
     pub message: Box<str>,
     /// The reason why the task is not running. Empty if there is no error.
     pub error: Box<str>,
+    /// The cause of the error.
+    pub cause: crate::pb::TaskErrorCause,
     /// Exit code of the program.
     pub exit_code: Option<i32>,
     /// Process id on the node.
@@ -224,6 +226,12 @@ pub struct TaskStatus {
 }
 
 impl TaskStatus {
+    /// Returns whether the program has outlasted its grace period.
+    #[must_use]
+    pub fn is_killed_at_stop(&self) -> bool {
+        self.cause == crate::pb::TaskErrorCause::KilledAtStop
+    }
+
     /// Returns a status that contains only a state, a time and a message.
     #[must_use]
     pub fn new(state: TaskState, at: Moment, message: &str) -> Self {
@@ -232,6 +240,7 @@ impl TaskStatus {
             at,
             message: message.into(),
             error: "".into(),
+            cause: crate::pb::TaskErrorCause::Unspecified,
             exit_code: None,
             pid: 0,
             container_id: "".into(),

@@ -3,7 +3,6 @@
 
 use skep_manager::data::is_tied_to_data;
 use skep_manager::store::{State, Store};
-use skep_proto::model::NODE_LEFT;
 use skep_proto::model::{
     Availability, DesiredState, Mode, Moment, Node, NodeState, PublishMode, RestartCondition, Revision, Service, Slot,
     Task, TaskState, UpdateState,
@@ -135,7 +134,7 @@ fn waits_for_lost_nodes(state: &State, service: &Service) -> bool {
     let mut tasks = state.slots(service.id).flat_map(|(_, tasks)| tasks);
     tasks.all(|task| {
         let node = task.node.and_then(|node| state.node(node));
-        node.is_some_and(|node| node.status.state == NodeState::Down && node.status.message != NODE_LEFT)
+        node.is_some_and(|node| node.status.state == NodeState::Down && !node.has_left())
     })
 }
 
@@ -310,7 +309,7 @@ fn invariant_reachable_nodes_are_ready(agent: &SimAgent, state: &State) -> Verdi
 /// A node that has left the cluster must not run any task. The node reported all its tasks as
 /// ended, so the managers have already started replacements.
 fn invariant_departed_nodes_run_nothing(agent: &SimAgent, state: &State) -> Verdict {
-    let was_heard = state.node(agent.node).is_some_and(|node| node.status.message == NODE_LEFT);
+    let was_heard = state.node(agent.node).is_some_and(|node| node.has_left());
     let runs = agent.executor.containers.iter().find(|(_, container)| container.phase == Phase::Running);
     match runs {
         Some((task, _)) if was_heard => {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_manager::api::service_progress::placement_reason;
 use skep_manager::store::{Change, State};
-use skep_proto::model::data_mark::{DataContent, DataId, is_wait_for_data};
+use skep_proto::model::data_mark::{DataContent, DataId};
 use skep_proto::model::{Availability, NodeId, Service, ServiceId, Slot, Task, TaskId, TaskState};
 
 use super::super::agent::SimAgent;
@@ -334,7 +334,7 @@ fn invariant_waiting_database_names_the_way_out(state: &State, task: &Task) -> V
         !state.nodes().any(|node| node.accepts_tasks() && task.node.is_none_or(|own| own == node.id))
             || state.nodes().any(|node| node.spec.availability == Availability::Pause);
     match placement_reason(state, task) {
-        Some(reason) if is_wait_for_data(&reason) => Ok(()),
+        Some(reason) if reason.contains("skep service start-empty") => Ok(()),
         // The target of a move has left the swarm before it has installed the copy.
         Some(reason) if reason.contains("is down; start it, or give it up with `skep node rm") => Ok(()),
         // Even a cache does not start on an old copy, so it has this way out in place of an empty start.

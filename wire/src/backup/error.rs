@@ -19,6 +19,8 @@ pub enum RepoErrorKind {
     Unreachable,
     /// The target is full or not mounted, lacks the bucket, or rejects the credentials.
     Refused,
+    /// The node that keeps the snapshots has no room for them.
+    HolderFull,
     /// The key does not open the repository.
     WrongKey,
     /// The target returned other data than it got.

@@ -5,7 +5,7 @@ use skep_engine::volume::{BoundCopy, DataBindings};
 use skep_proto::model::data::source_text;
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 
-use crate::order::DATA_REFUSED;
+use crate::order::DATA_MISSING;
 
 /// Returns the entries of which a task's source must satisfy one. The entries of its own service
 /// come before those of other services.
@@ -41,7 +41,7 @@ pub fn refusal(required: &[&BoundCopy], stale: &[DataId], service: &str, seen: O
     };
     let waiting = if copy.is_in_use { owner } else { service };
     Some(format!(
-        "{DATA_REFUSED}: service {owner} had its data in {source}, which {problem} on this node; mount its disk \
+        "{DATA_MISSING} {owner} had its data in {source}, which {problem} on this node; mount its disk \
          or restore its files, or run `skep service use-copy {waiting}` or `skep service start-empty {waiting}`"
     ))
 }

@@ -106,7 +106,11 @@ impl HeldStorage {
         if answer.error.is_empty() {
             return Ok(answer);
         }
-        let kind = if answer.is_missing { RepoErrorKind::NotFound } else { RepoErrorKind::Refused };
+        let kind = match answer {
+            pb::HolderAnswer { is_missing: true, .. } => RepoErrorKind::NotFound,
+            pb::HolderAnswer { is_full: true, .. } => RepoErrorKind::HolderFull,
+            _ => RepoErrorKind::Refused,
+        };
         Err(RepoError::new(kind, format!("{:.600}", answer.error)))
     }
 }

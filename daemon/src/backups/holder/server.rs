@@ -10,7 +10,6 @@ use nix::sys::statvfs::statvfs;
 use skep_agent::executor::peer::{blocking_socket, secure_as_source};
 use skep_backup::{ContentId, RepoErrorKind, Storage, TARGET_MARKER, is_object_name};
 use skep_proto::model::NodeId;
-use skep_proto::model::backup::HOLDER_FULL;
 use skep_proto::pb::{self, HolderRight, TargetMethod};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -79,6 +78,7 @@ impl Holder {
         self.execute(order, call).await.unwrap_or_else(|error| pb::HolderAnswer {
             error: format!("node {}: {error}", order.holder_name),
             is_missing: error.kind() == RepoErrorKind::NotFound,
+            is_full: error.kind() == RepoErrorKind::HolderFull,
             ..Default::default()
         })
     }
@@ -116,11 +116,12 @@ impl Holder {
         let reserve = reserve_bytes(disk.blocks().saturating_mul(disk.fragment_size()), right, &call.name);
         let free = disk.blocks_available().saturating_mul(disk.fragment_size());
         if free.saturating_sub(call.data.len() as u64) < reserve {
-            return Err(refused(format!(
-                "{HOLDER_FULL}, because backups leave {} MB to the applications; free space there, add a node, or \
-                 give the volume `x-skep: {{backup: false}}`",
+            let message = format!(
+                "its disk is too full, because backups leave {} MB to the applications; free space there, add a node, \
+                 or give the volume `x-skep: {{backup: false}}`",
                 reserve / 1_000_000
-            )));
+            );
+            return Err(skep_backup::RepoError::new(RepoErrorKind::HolderFull, message));
         }
         Ok(())
     }

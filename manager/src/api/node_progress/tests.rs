@@ -99,7 +99,10 @@ fn drain_is_complete_only_when_the_replacement_tasks_are_running() {
     assert_eq!(progress.moves[0].state(), pb::TaskState::Pending);
     assert!(!progress.removed && progress_of(&world, 9).removed);
     let mut leader_state = LeaderState::default();
-    leader_state.set_waiting_reasons(vec![((service, 1, None), "no suitable node".to_owned())]);
+    leader_state.set_waiting_reasons(vec![(
+        (service, 1, None),
+        crate::store::PlacementWait::NoSuitableNode("no suitable node".into()),
+    )]);
     let progress = node_progress(&world.state, &leader_state, node_id(1));
     assert_eq!((progress.starting, progress.unschedulable, progress.converged), (0, 1, true));
     assert_eq!(reasons(&progress)[0].2, "moved, and waits for a node: no suitable node");

@@ -208,7 +208,7 @@ fn volume_from_an_empty_snapshot_stays_in_the_moments_of_its_task() {
     let mut world = database();
     forget_files(&mut world);
     update_records(&mut world);
-    assert!(world.state.volume_backup(NAMES[0]).unwrap().protected_since > 0);
+    assert!(world.state.volume_backup(NAMES[0]).unwrap().is_protected());
 }
 
 #[test]

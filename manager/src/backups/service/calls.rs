@@ -18,8 +18,8 @@ use super::{BackupService, RpcResult, target_access, write};
 use crate::backups::choice::{self, is_visible, short_id};
 use crate::backups::coverage::{covered, is_left_over, uncovered_records, uncovered_warning, update_records, want};
 use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
-use crate::backups::removal::{cancellation, removal_jobs};
-use crate::backups::restore::RestoreDraft;
+use crate::backups::removal::removal_jobs;
+use crate::backups::steps::{RestoreFacts, cancel_restores, plan_restore};
 use crate::backups::{SnapshotError, automatic, holders, lost_copies, retry, safety, schedule, sources, targets};
 use crate::guard::UserCall;
 use crate::requests::{FreeDisks, Handover, HandoverJudge};
@@ -286,9 +286,9 @@ impl Backups for BackupService {
             if schedule::is_retired(&state, copy) {
                 want(record, &BTreeSet::new(), sys::now());
             }
-            for status in record.repositories.iter_mut().filter(|status| status.wanted_since > 0) {
+            for status in record.repositories.iter_mut().filter(|status| status.is_wanted()) {
                 if automatic::is_dormant(&state, &status.target) {
-                    status.wanted_since = 0;
+                    status.stop_wanting();
                     continue;
                 }
                 status.advice = retry::pause_advice(copy, &record.volume, status).unwrap_or_default();
@@ -363,10 +363,9 @@ impl Backups for BackupService {
         let _turn = self.store.backup_link().restoring.lock().await;
         let job = {
             let state = self.store.read();
-            choice::narrow(&state, &selector, &mut found);
-            let disks = &FreeDisks::of(&state, &self.store.leader_state());
-            RestoreDraft { state: &state, request: &request, found: &found, now: sys::now(), disks, planned: &[] }
-                .plan(&names, sys::seed())?
+            let disks = FreeDisks::of(&state, &self.store.leader_state());
+            let facts = RestoreFacts { names, found, disks, now: sys::now() };
+            plan_restore(&state, &request, facts, sys::seed())?
         };
         start(&store, vec![job]).await
     }
@@ -379,7 +378,7 @@ impl Backups for BackupService {
     async fn cancel_restore(&self, request: Request<pb::SnapshotSelector>) -> RpcResult<pb::CancelRestoreReply> {
         let (store, call, selector) = self.admit_change(request)?;
         let names = self.own_names(&call, &selector, "restore")?;
-        write(&store, |state| cancellation(state, &names, sys::now())).await?;
+        write(&store, |state| cancel_restores(state, &names, sys::now())).await?;
         Ok(Response::new(pb::CancelRestoreReply {}))
     }
 

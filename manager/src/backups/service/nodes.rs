@@ -5,8 +5,7 @@ use skep_proto::pb::{self, TargetMethod};
 use tonic::{Request, Response, Status};
 
 use super::{RpcResult, snapshot_before_removal, target_access, write};
-use crate::backups::damage::after_report;
-use crate::backups::{SnapshotError, may_use, own_storage, safety, targets};
+use crate::backups::{SnapshotError, after_report, may_use, own_storage, safety, targets};
 use crate::store::Store;
 use crate::sys;
 

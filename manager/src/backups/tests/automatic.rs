@@ -1,7 +1,7 @@
 //! Tests the target that the leader adds, and the host paths that get snapshots.
 
 use skep_proto::model::Moment;
-use skep_proto::model::backup::{HOLDER_FULL, NODES};
+use skep_proto::model::backup::NODES;
 use skep_proto::model::backup_policy::PROJECT_DATA_LABEL;
 
 use super::*;
@@ -32,8 +32,8 @@ pub(super) fn unattended(policy: &str) -> World {
     world
 }
 
-/// Lets each snapshot take `duration` and end with `error`. Returns the minutes in which one begins.
-fn minutes_with_snapshots(world: &mut World, minutes: u32, duration: Duration, error: &str) -> Vec<u32> {
+/// Lets each snapshot take `duration`, and find room or not. Returns the minutes in which one begins.
+fn minutes_with_snapshots(world: &mut World, minutes: u32, duration: Duration, fits: bool) -> Vec<u32> {
     // The hourly snapshot is due at each full hour.
     let start = Moment(world.now.0.next_multiple_of(3_600_000));
     let mut found = Vec::new();
@@ -41,7 +41,8 @@ fn minutes_with_snapshots(world: &mut World, minutes: u32, duration: Duration, e
         world.now = start + MINUTE * minute;
         for job in lead(world) {
             world.wait(duration);
-            finish(world, pb::BackupJob { error: error.to_owned(), ..job });
+            let (error, failure) = ("no room".to_owned(), pb::BackupFailure::HolderFull.into());
+            finish(world, if fits { job } else { pb::BackupJob { error, failure, ..job } });
             found.push(minute);
         }
     }
@@ -78,14 +79,14 @@ fn other_nodes_get_snapshots_as_often_as_they_are_cheap() {
     for (policy, seconds, minutes, expected) in
         [("", 1, 16, &[0, 5, 10, 15][..]), ("", 40, 46, &[0, 5, 25, 45]), ("schedule=@every 20m", 0, 41, &[0, 20, 40])]
     {
-        let found = minutes_with_snapshots(&mut unattended(policy), minutes, Duration::from_secs(seconds), "");
+        let found = minutes_with_snapshots(&mut unattended(policy), minutes, Duration::from_secs(seconds), true);
         assert_eq!(found, expected, "{policy} {seconds}");
     }
 }
 
 #[test]
 fn volume_that_does_not_fit_is_soon_left_alone() {
-    assert_eq!(minutes_with_snapshots(&mut unattended(""), 300, Duration::ZERO, HOLDER_FULL), [0, 1, 2, 6]);
+    assert_eq!(minutes_with_snapshots(&mut unattended(""), 300, Duration::ZERO, false), [0, 1, 2, 6]);
 }
 
 #[test]

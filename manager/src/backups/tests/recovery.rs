@@ -24,7 +24,7 @@ fn lost_database(has_snapshots: bool) -> World {
 
 /// Plans the recovery of node 1. Each snapshot has 1 GiB, and the nodes 2 and 3 have this much space.
 fn plan(world: &mut World, free: [u64; 2]) -> pb::NodeRecovery {
-    let saved = Vec::from_iter(world.state.volume_backups().filter(|it| it.saved_at().is_some())).into_iter();
+    let saved = Vec::from_iter(world.state.volume_backups().filter(|it| it.has_snapshot())).into_iter();
     let names = Vec::from_iter(saved.clone().map(|it| it.name.clone()));
     let snapshot = |record: &pb::VolumeBackup| pb::VolumeSnapshot {
         id: "0123456789".to_owned(),
@@ -40,7 +40,7 @@ fn plan(world: &mut World, free: [u64; 2]) -> pb::NodeRecovery {
     let disks = &FreeDisks([(node_id(2), free[0]), (node_id(3), free[1])].into());
     let node = &LostNode::find(&world.state, "n1").unwrap();
     let seed = world.seed();
-    RecoveryDraft { state: &world.state, node, found, disks, now: world.now }.plan(seed).0
+    RecoveryDraft { state: &world.state, node, found, disks, now: world.now }.plan(seed).reply
 }
 
 #[test]

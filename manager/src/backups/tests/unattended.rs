@@ -1,7 +1,7 @@
 //! Tests when the leader recovers a stack without a user.
 
 use skep_proto::model::stack::{NAMESPACE_LABEL, RECOVER_LABEL};
-use skep_proto::model::{Availability, DAEMON_LOST, Moment, OnDisconnect, Seed, TaskId};
+use skep_proto::model::{Availability, DownCause, Moment, OnDisconnect, Seed, TaskId};
 
 use super::undo::save;
 use super::*;
@@ -71,10 +71,10 @@ impl Shop {
         lost_stacks(state).first().map(|it| it.decide(state, self.leading_since, *now))
     }
 
-    fn edit_node(&mut self, availability: Availability, message: &str) {
+    fn edit_node(&mut self, availability: Availability, cause: DownCause) {
         self.world.set_availability(1, availability);
         let Node { id: node, mut status, .. } = Node::clone(self.world.state.node(node_id(1)).unwrap());
-        message.clone_into(&mut status.message);
+        status.down_cause = cause;
         self.world.apply(vec![Change::SetNodeStatus { node, status, description: None }]);
     }
 
@@ -95,9 +95,9 @@ impl Shop {
         edit(&mut found.snapshots[0]);
         let lost = lost_stacks(state).remove(0);
         let (node, disks) = (&LostNode::of_stack(lost.node, lost.name), &FreeDisks([].into()));
-        let plan = RecoveryDraft { state, node, found: &found, disks, now: self.world.now }.plan(seed).0;
-        lost.refusal(state, &plan, &found).map_or(Ok(()), Err)?;
-        self.world.apply(plan.jobs.into_iter().flat_map(jobs::put).collect());
+        let plan = RecoveryDraft { state, node, found: &found, disks, now: self.world.now }.plan(seed);
+        lost.refusal(state, &plan, &found).map_or(Ok(()), |hold| Err(hold.to_string()))?;
+        self.world.apply(plan.reply.jobs.into_iter().flat_map(jobs::put).collect());
         Ok(())
     }
 
@@ -131,13 +131,13 @@ fn recovery_is_left_to_a_person_for_each_doubt() {
         shop.fence();
         assert_eq!(shop.decide(), held(hold));
     }
-    for (availability, message, hold) in [
-        (Availability::Pause, "", Hold::Withdrawn),
-        (Availability::Drain, "", Hold::Withdrawn),
-        (Availability::Active, DAEMON_LOST, Hold::DaemonLost),
+    for (availability, cause, hold) in [
+        (Availability::Pause, DownCause::Unspecified, Hold::Withdrawn),
+        (Availability::Drain, DownCause::Unspecified, Hold::Withdrawn),
+        (Availability::Active, DownCause::DaemonLost, Hold::DaemonLost),
     ] {
         let mut shop = Shop::due();
-        shop.edit_node(availability, message);
+        shop.edit_node(availability, cause);
         assert_eq!(shop.decide(), held(hold));
     }
 }
@@ -177,8 +177,8 @@ fn damaged_snapshot_is_tried_only_once() {
     shop.start(|_| {}).unwrap();
     let [first, second] = shop.restores().try_into().unwrap();
     finish(&mut shop.world, first);
-    let error = format!("{} db-intact", skep_proto::model::backup::NOTHING_REPLACED);
-    finish(&mut shop.world, pb::BackupJob { error: error.clone(), ..second });
+    let (error, failure) = ("a pack is damaged".to_owned(), pb::BackupFailure::DamagedSnapshot.into());
+    finish(&mut shop.world, pb::BackupJob { error: error.clone(), failure, ..second });
     for _ in 0..2 {
         shop.restores();
         assert_eq!(shop.decide(), Some(Decision::Held(Hold::Damaged(error.clone()))));

@@ -92,7 +92,7 @@ async fn finish(store: &Store, left: &std::collections::BTreeSet<NodeId>) -> boo
         };
         let Some(after) = finished(cluster, generate_token(digest), generate_token(digest)) else { return true };
         let statuses = left.iter().filter_map(|id| state.node(*id)).map(|node| {
-            let status = NodeStatus { state: NodeState::Down, message: LEFT_BEHIND.to_owned(), ..node.status.clone() };
+            let status = NodeStatus::new(NodeState::Down, LEFT_BEHIND, &node.status.address);
             Change::SetNodeStatus { node: node.id, status, description: None }
         });
         statuses.chain([Change::PutCluster(Box::new(after))]).collect()

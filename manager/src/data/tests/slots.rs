@@ -485,7 +485,7 @@ fn claim_that_does_not_settle_holds_only_its_service() {
     }
     assert!(world.state.tasks_of(other).all(|task| task.node.is_some()));
     assert!(
-        matches!(&reasons[..], [(id, reason)] if *id == unsettled && reason.contains("keep changing")),
+        matches!(&reasons[..], [(id, reason)] if *id == unsettled && reason.text().contains("keep changing")),
         "{reasons:?}"
     );
 }

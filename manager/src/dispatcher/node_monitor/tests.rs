@@ -278,7 +278,7 @@ fn tasks_assigned_to_a_leaving_node_are_reported_as_stopped() {
     let left = SessionEvent::Ended { node: node_id(1), end: SessionEnd::Leaving, heard: world.now };
     assert_eq!(stopped_count(&monitor.handle_event(&world.state, world.now, left)), 1);
     let there = add_tasks(&mut world, crate::fixture::replicated(8));
-    world.edit_node(1, |node| node.status = NodeStatus::new(NodeState::Down, NODE_LEFT, ""));
+    world.edit_node(1, |node| node.status = DownReason::Left.status(""));
     monitor.handle_changes(
         &world.state,
         world.now,

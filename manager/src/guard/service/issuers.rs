@@ -76,7 +76,7 @@ impl Issuers {
                 let advice = "; create the rule again with the right --client-id and --client-secret-file";
                 Err(failed(format!(
                     "it answered {error:.100}{detail}{}",
-                    if error.ends_with("_client") { advice } else { "" }
+                    if ["invalid_client", "unauthorized_client"].contains(&error) { advice } else { "" }
                 )))
             }
             (_, status) if !status.is_success() => Err(failed(format!("it answered {status}"))),

@@ -299,7 +299,7 @@ fn reader_does_not_start_on_a_copy_that_the_writer_has_left() {
     [db, backup].into_iter().for_each(|service| world.settle_with_scheduler(service));
     assert_eq!(world.nodes_of_slots(backup), [None]);
     let reasons = crate::scheduler::plan(&world.state, world.now, world.seed).waiting;
-    assert!(reasons[0].1.contains("n4 does not have the current copy of volume data"), "{reasons:?}");
+    assert!(reasons[0].1.text().contains("n4 does not have the current copy of volume data"), "{reasons:?}");
 }
 
 #[test]

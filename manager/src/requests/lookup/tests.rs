@@ -1,6 +1,6 @@
 use std::assert_matches;
 
-use skep_proto::model::{NODE_LEFT, NodeState, NodeStatus, ServiceName, ServiceSpec};
+use skep_proto::model::{DownCause, NodeState, NodeStatus, ServiceName, ServiceSpec};
 
 use super::*;
 use crate::fixture::{World, node_id, replicated};
@@ -63,7 +63,9 @@ fn hostname_lookup_ignores_nodes_that_left_the_cluster() {
     for number in [1, 2, 3] {
         world.edit_node(number, |node| node.description.hostname = "c".into());
     }
-    let leave = |node: &mut Node| node.status = NodeStatus::new(NodeState::Down, NODE_LEFT, "");
+    let leave = |node: &mut Node| {
+        node.status = NodeStatus { down_cause: DownCause::Left, ..NodeStatus::new(NodeState::Down, "", "") }
+    };
     world.edit_node(1, leave);
     assert!(
         matches!(node(&world.state, "c"), Err(LookupError::Ambiguous { .. })),

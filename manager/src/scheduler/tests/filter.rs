@@ -25,7 +25,7 @@ fn explanation(mut world: World, spec: ServiceSpec) -> String {
     world.add_tasks(service, 1);
     let plan = world.schedule();
     assert!(plan.placed.is_empty() && plan.complete);
-    plan.waiting.into_iter().next().unwrap().1
+    plan.waiting.into_iter().next().unwrap().1.to_string()
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn pending_task_shows_why_each_node_is_unsuitable() {
         (
             paused,
             replicated(1),
-            "no suitable node (1 node not available for new tasks): n1 is paused; make a node available",
+            "no suitable node (1 node not available for new tasks): n1 is paused; run `skep node update --availability active n1`",
         ),
         (
             full,
@@ -115,7 +115,7 @@ fn tasks_with_the_same_host_port_run_on_different_nodes() {
     }
     let plan = world.schedule();
     assert_eq!((plan.placed.len(), plan.waiting.len()), (2, 1));
-    assert!(plan.waiting[0].1.contains("host-mode port already in use on 2 nodes"), "{}", plan.waiting[0].1);
+    assert!(plan.waiting[0].1.text().contains("host-mode port already in use on 2 nodes"), "{}", plan.waiting[0].1);
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn global_task_waits_if_its_node_is_full() {
     world.add_global_tasks(service, 3);
     let plan = world.schedule();
     assert_eq!(world.tasks_per_node(service).into_keys().collect::<Vec<_>>(), [1, 3]);
-    assert!(plan.waiting[0].1.contains("insufficient resources on 1 node"), "{}", plan.waiting[0].1);
+    assert!(plan.waiting[0].1.text().contains("insufficient resources on 1 node"), "{}", plan.waiting[0].1);
 }
 
 /// The nodes begin in one class. The scheduler must see the one node that differs from the others.

@@ -99,7 +99,7 @@ proptest! {
         }
         let left: BTreeSet<_> = world.state.unassigned().map(|(group, _)| (group.0, group.1, None)).collect();
         prop_assert_eq!(plan.waiting.iter().map(|(group, _)| *group).collect::<BTreeSet<_>>(), left);
-        prop_assert!(plan.waiting.iter().all(|(_, why)| why.starts_with("no suitable node (")));
+        prop_assert!(plan.waiting.iter().all(|(_, why)| why.text().starts_with("no suitable node (")));
     }
 
     #[test]

@@ -135,7 +135,7 @@ fn anti_affinity_applies_regardless_of_placement_order() {
         let plan = world.schedule();
         assert_eq!(plan.placed.len(), 1);
         assert!(
-            plan.waiting[0].1.contains(["n1 has a task of web", "n1 has a task of db"][usize::from(first == 1)]),
+            plan.waiting[0].1.text().contains(["n1 has a task of web", "n1 has a task of db"][usize::from(first == 1)]),
             "{plan:?}"
         );
     }
@@ -163,7 +163,10 @@ fn task_is_placed_only_on_a_supported_platform() {
     world.add("other", 1, on("linux/s390x"));
     let reason = world.schedule().waiting.remove(0).1;
     assert_eq!(world.tasks_per_node(arm), BTreeMap::from([(2, 2)]));
-    assert!(reason.contains("(unsupported platform on 2 nodes): n1 is linux/x86_64; n2 is linux/aarch64"), "{reason}");
+    assert!(
+        reason.text().contains("(unsupported platform on 2 nodes): n1 is linux/x86_64; n2 is linux/aarch64"),
+        "{reason}"
+    );
 }
 
 /// Docker Swarm accepts a node even if only one of the requested volumes fits. Swarm also has no
@@ -176,7 +179,7 @@ fn generic_resources_stay_reserved_until_the_task_ends() {
     world.edit_node(2, |node| node.description.generic_resources = units(3));
     let service = world.add("train", 2, |spec| spec.task.generic_reservations = units(2));
     let plan = world.schedule();
-    assert!(plan.waiting[0].1.contains("n1 has 0 fpga free, 1 needed; n2 has 1 GPU free, 2 needed"), "{plan:?}");
+    assert!(plan.waiting[0].1.text().contains("n1 has 0 fpga free, 1 needed; n2 has 1 GPU free, 2 needed"), "{plan:?}");
     world.set_desired(plan.placed[0].task, DesiredState::Shutdown);
     assert_eq!((world.schedule().placed.len(), world.state.usage(node_id(2)).active), (0, 0));
     world.report(plan.placed[0].task, TaskState::Shutdown);
@@ -193,7 +196,7 @@ fn preemption_stops_as_few_low_priority_tasks_as_necessary() {
     let tiny = world.add_on(2, "tiny", 1, sized(1, 0));
     let low = world.add_on(2, "low", 1, sized(3, 1));
     let high = world.add("high", 1, sized(3, 9));
-    assert_eq!(world.schedule().waiting[0].1, "waits for other tasks to stop and free their resources");
+    assert_eq!(world.schedule().waiting[0].1.text(), "waits for other tasks to stop and free their resources");
     assert!(world.schedule().preempted.is_empty(), "the room is already being made");
     assert_eq!([middle, tiny, low].map(|service| world.preempted(service)), [0, 0, 1]);
     world.run_agents();

@@ -48,7 +48,7 @@ fn slot_waits_until_the_task_of_the_removed_service_has_ended() {
     let (new, seed) = (world.named("db").id, world.seed());
     world.commit(&orchestrator::plan(&world.state, new, (world.now, world.led_since), seed).transactions);
     let schedule = |world: &World| scheduler::plan(&world.state, world.now, world.seed);
-    assert!(schedule(&world).placed.is_empty() && schedule(&world).waiting[0].1.contains("release the volumes"));
+    assert!(schedule(&world).placed.is_empty() && schedule(&world).waiting[0].1.text().contains("release the volumes"));
     world.report(old[0].0, TaskState::Shutdown);
     assert_eq!(schedule(&world).placed.iter().map(|placed| Some(placed.node)).collect::<Vec<_>>(), [old[0].1]);
 }

@@ -7,10 +7,12 @@
 //! - **Data.** Up to level 5, `apply` made the claims. Up to level 7, it also recorded the node of each slot
 //!   (`records.rs`). `data/` has the rules for both, and shares no code with the living ones in `crate::data`.
 //! - **The rise to level 8** turns these records into claims (`conversion.rs`).
+//! - **Causes.** Up to 0.5.0, only a sentence told why a job, a node or a task had ended (`causes.rs`).
 //!
 //! A manager writes a snapshot after each rise, so it replays an old log only once. `store/tests/recorded_log.rs`
 //! checks that each level still gives the same state.
 
+pub(super) mod causes;
 mod conversion;
 mod data;
 mod descriptions;

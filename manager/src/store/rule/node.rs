@@ -116,8 +116,8 @@ impl ApplyContext<'_> {
         let description = description.unwrap_or_else(|| before.description.clone());
         let mut description = self.known_at_level(description);
         self.keep_inspected_volumes(&before, &mut description);
-        let NodeStatus { state, message, address, .. } = status;
-        let status = NodeStatus { state, message, address, ..before.status.clone() };
+        let NodeStatus { state, message, down_cause, address, .. } = status;
+        let status = NodeStatus { state, message, down_cause, address, ..before.status.clone() };
         let is_same_data = description.data == before.description.data;
         let other_fields = NodeDescription { data: before.description.data.clone(), ..description.clone() };
         if status != before.status || other_fields != before.description {

@@ -103,7 +103,7 @@ fn service_watcher_is_notified_when_the_waiting_reason_changes() {
     let (store, _) = Store::new();
     let mut watch = store.watch_service(service_id(1));
     assert!(watch.changed().now_or_never().is_some(), "the first call returns immediately");
-    let why = |text: &str| vec![((service_id(1), 1, None), text.to_owned())];
+    let why = |text: &str| vec![((service_id(1), 1, None), crate::store::PlacementWait::NoSuitableNode(text.into()))];
     for (waiting, wakes) in [(why("no node"), true), (why("no node"), false), (why("no room"), true), (vec![], true)] {
         store.set_waiting_reasons(waiting);
         assert_eq!(watch.changed().now_or_never().is_some(), wakes);

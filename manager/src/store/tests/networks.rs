@@ -229,7 +229,7 @@ fn task_on_a_full_network_waits_for_an_address() {
     let pass = |world: &mut World| {
         let plan = crate::scheduler::plan(&world.state, world.now, world.seed);
         world.apply(vec![Change::Assign(plan.placed.clone())]);
-        (plan.placed, plan.waiting.into_iter().map(|(_, reason)| reason).collect::<String>())
+        (plan.placed, plan.waiting.into_iter().map(|(_, reason)| reason.to_string()).collect::<String>())
     };
     let (placed, reason) = pass(&mut world);
     assert_eq!(placed.len(), 4);

@@ -1,0 +1,73 @@
+//! The decisions about jobs, in the form in which both the leader and the simulator call them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use skep_proto::model::{Moment, NodeId, Seed};
+use skep_proto::pb;
+
+use super::restore::RestoreDraft;
+use super::{SnapshotError, choice, damage, jobs, removal, schedule};
+use crate::requests::FreeDisks;
+use crate::store::{Change, State};
+
+/// Returns one transaction for each job that can take a step. `silent` has the jobs whose nodes have ceased to report.
+#[must_use]
+pub fn advance_jobs(state: &State, now: Moment, silent: &BTreeSet<String>) -> Vec<Vec<Change>> {
+    jobs::advance(state, now, silent)
+}
+
+/// Returns the transactions that update the records of the volumes, or else those that start the due jobs.
+#[must_use]
+pub fn start_due_jobs(state: &State, now: Moment, check_period: Duration, seed: Seed) -> Vec<Vec<Change>> {
+    schedule::plan(state, now, check_period, seed)
+}
+
+/// Returns the changes after a node has reported on one of its jobs.
+#[must_use]
+pub fn after_report(state: &State, node: NodeId, report: &pb::BackupJobReport, now: Moment) -> Vec<Change> {
+    damage::after_report(state, node, report, now)
+}
+
+/// Returns the changes that end the restores of the records with these names.
+///
+/// # Errors
+/// If no such restore can still be cancelled.
+pub fn cancel_restores(state: &State, names: &[String], now: Moment) -> Result<Vec<Change>, SnapshotError> {
+    removal::cancellation(state, names, now)
+}
+
+/// The result of reading the targets for a restore or a recovery.
+#[derive(Debug)]
+pub struct RestoreFacts {
+    /// The names of the records that the request means.
+    pub(super) names: Vec<String>,
+    /// Their snapshots, and those of their partners.
+    pub(super) found: pb::VolumeSnapshots,
+    pub(super) disks: FreeDisks,
+    /// The end of the reading.
+    pub(super) now: Moment,
+}
+
+impl RestoreFacts {
+    /// Returns the facts about the records with these names, if the room on the nodes is unknown.
+    #[must_use]
+    pub fn new(names: Vec<String>, found: pb::VolumeSnapshots, now: Moment) -> Self {
+        Self { names, found, disks: FreeDisks::default(), now }
+    }
+}
+
+/// Returns the job for a user's request, or the same one if it is under way.
+///
+/// # Errors
+/// If no snapshot or no node fits the request.
+pub fn plan_restore(
+    state: &State,
+    request: &pb::RestoreSnapshotRequest,
+    mut facts: RestoreFacts,
+    seed: Seed,
+) -> Result<pb::BackupJob, SnapshotError> {
+    choice::narrow(state, &request.snapshot.clone().unwrap_or_default(), &mut facts.found);
+    RestoreDraft { state, request, found: &facts.found, now: facts.now, disks: &facts.disks, planned: &[] }
+        .plan(&facts.names, seed)
+}
