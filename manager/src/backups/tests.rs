@@ -5,6 +5,7 @@ mod damage;
 mod handover;
 mod recovery;
 mod retry;
+mod scripts;
 mod unattended;
 mod undo;
 
