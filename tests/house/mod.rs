@@ -5,6 +5,7 @@
 mod dependencies;
 mod frozen_rules;
 mod pages;
+mod sentences;
 
 use std::fs;
 use std::path::{Path, PathBuf};
