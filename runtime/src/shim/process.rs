@@ -25,7 +25,7 @@ use crate::shim::sys::{self, Cloned};
 
 /// Maximum number of connections that wait to be accepted. The daemon uses a new connection for
 /// each exec program. If the queue is full, the daemon waits.
-const BACKLOG: i32 = 64;
+const BACKLOG: i32 = 1024;
 
 /// Runs the fork server. The fork server receives its requests on standard input, which is a
 /// socket. This function returns after the daemon has disconnected.
