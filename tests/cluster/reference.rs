@@ -59,7 +59,7 @@ fn page_of_the_grpc_api_is_current() {
 fn page_of_compose_names_each_key_that_the_converter_reads() {
     let page = fs::read_to_string(in_repository("docs/compose.md")).unwrap();
     let named: BTreeSet<&str> = page.split('`').skip(1).step_by(2).flat_map(|code| code.split(['.', ':'])).collect();
-    let files = fs::read_dir(in_repository("compose/src/convert")).unwrap().map(|entry| entry.unwrap().path());
+    let files = fs::read_dir(in_repository("api/compose/src/convert")).unwrap().map(|entry| entry.unwrap().path());
     let source: String = files.filter(|path| path.is_file()).map(|path| fs::read_to_string(path).unwrap()).collect();
     let calls = [".get(\"", " text(\"", " texts(\"", " flag(\"", " duration(\"", "\n    (\""];
     let keys: BTreeSet<&str> =

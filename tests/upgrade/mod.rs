@@ -13,7 +13,7 @@
 //!   `join.json`, `lock.json`, backups, and `PREFIX/cluster/` in a target. The first release must
 //!   not open newer Raft files. The agent reads the formats 1 to 3, and writes format 3.
 //! - **It skips a record of a newer format, and keeps it:** `engine/containers/`, `volumes/`,
-//!   `networks/` and `history/`. `history/formats` in the sources has files of each format.
+//!   `networks/` and `history/`. `agent/history/formats` in the sources has files of each format.
 //! - **It ignores** unknown tags of snapshots (restic's format 2), `volumes/.restoring/`,
 //!   `volumes/.snapshots/`, `followed/`, `images/task-images.json` and `address.json`.
 //! - **It ignores these files, with an effect.** Without `engine/data-salt` and

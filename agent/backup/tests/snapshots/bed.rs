@@ -250,7 +250,7 @@ pub(crate) fn sh(folder: &Path, script: &str) -> String {
 }
 
 pub(crate) fn tool(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tools/bin").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/tools/bin").join(name)
 }
 
 /// Returns whether the test must be skipped, because it lacks `root` or a program.

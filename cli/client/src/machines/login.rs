@@ -23,9 +23,9 @@ use crate::remote::ssh::{self, SSH_FAILED, failure};
 use crate::remote::{cleaner, ignore_interrupt};
 
 const STEPS: &str = include_str!("steps.sh");
-const DAEMON_UNIT: &str = include_str!("../../../deploy/systemd/skep.service");
-const CONTAINERS_UNIT: &str = include_str!("../../../deploy/systemd/skep-containers.service");
-const NEEDRESTART: &str = include_str!("../../../deploy/needrestart/skep.conf");
+const DAEMON_UNIT: &str = include_str!("../../../../deploy/systemd/skep.service");
+const CONTAINERS_UNIT: &str = include_str!("../../../../deploy/systemd/skep-containers.service");
+const NEEDRESTART: &str = include_str!("../../../../deploy/needrestart/skep.conf");
 
 /// Maximum output of one step, in bytes. With more, the step fails.
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;

@@ -13,7 +13,7 @@ mod containers;
 mod dockerd;
 mod execs;
 mod files;
-#[path = "../../../tests/support/harness.rs"]
+#[path = "../../../../tests/support/harness.rs"]
 mod harness;
 mod images;
 mod networks;

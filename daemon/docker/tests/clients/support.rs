@@ -28,7 +28,7 @@ static COUNTER: AtomicU32 = AtomicU32::new(0);
 /// Returns the `docker` command that `tests/docker/prepare` has unpacked, or else the one in the
 /// `PATH`.
 fn docker() -> PathBuf {
-    let prepared = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/docker/usr/bin/docker");
+    let prepared = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/docker/usr/bin/docker");
     if prepared.exists() { prepared } else { PathBuf::from("docker") }
 }
 

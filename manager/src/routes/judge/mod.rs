@@ -21,7 +21,7 @@
 //! | a rare path fails | The old version has answered all its requests or the last three, and the new one fails its first ten. |
 //! | no evidence | A path that the old version has failed the last time, or twice in its last 20 requests. |
 //! | a hang | The client leaves after 2 s, or the request is open 10 s longer than the longest answer of its path. |
-//! | a slow path | It has no hangs. The edge decides that by most of its answers (`edge/src/site/habits.rs`). |
+//! | a slow path | It has no hangs. The edge decides that by most of its answers (`agent/edge/src/site/habits.rs`). |
 //! | a start | Silence, 502 and 503 count only after a task's first answer, or after a minute ([`starts`]). |
 //! | a burst or warm-up | Failures within 5 s; without both versions side by side, also the 10 s after the first one. |
 //! | a doubt ends | After 50 answers in a row, 10 s with only answers, 30 s without a request, or a minute. |

@@ -1,6 +1,6 @@
 //! Plays trials against nodes whose answers the tests choose.
 
-#[path = "../../../../edge/src/site/habits.rs"]
+#[path = "../../../../agent/edge/src/site/habits.rs"]
 mod habits;
 mod site;
 #[path = "../../../../tests/cluster/releases/verdict_table.rs"]

@@ -1,11 +1,11 @@
 //! Tests the engine with real busybox containers. Most rules are tested without real containers, in
-//! `engine/src/container/tests`.
+//! `runtime/engine/src/container/tests`.
 //!
 //! The tests have their own main function, because the runtime starts this binary again as the shim
 //! of each container. Run as root: `cargo test -p skep-engine --test containers [NAME]`.
 #![expect(clippy::unwrap_used, reason = "a test that cannot prepare its environment has failed")]
 
-#[path = "../../../tests/support/harness.rs"]
+#[path = "../../../../tests/support/harness.rs"]
 mod harness;
 mod life;
 mod support;

@@ -5,7 +5,7 @@
 //! The kernel receives only options that the user wrote. A normalized target stays below the root.
 
 // Include the file directly, because depending on the whole engine would double the build time.
-#[path = "../../../../engine/src/volume/options.rs"]
+#[path = "../../../../runtime/engine/src/volume/options.rs"]
 mod volume;
 
 use rustix::mount::MountFlags;

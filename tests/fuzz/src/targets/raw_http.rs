@@ -6,7 +6,7 @@
 // The files are included, because their types are private, and the daemon takes long to build.
 #[path = "../../../../daemon/src/grpc/authority.rs"]
 mod authority;
-#[path = "../../../../docker/src/server/raw_quotes.rs"]
+#[path = "../../../../daemon/docker/src/server/raw_quotes.rs"]
 mod raw_quotes;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream};
