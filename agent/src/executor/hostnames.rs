@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_engine::volume::DataBindings;
 use skep_proto::model::TaskId;
-use skep_proto::model::cache::is_cache;
 use skep_proto::model::data_mark::replica_key;
+use skep_proto::model::settings::ServiceSettings;
 
 use crate::order::TaskOrder;
 
@@ -32,7 +32,8 @@ pub(super) fn remembered(order: &TaskOrder, bindings: &DataBindings) -> Option<T
 pub(super) fn named_after(order: &TaskOrder, bindings: &DataBindings) -> TaskId {
     let template = &order.template;
     let mut mounts = template.spec.data_targets();
-    let is_declared = mounts.any(|(mount, target)| mount.is_written && !is_cache(&template.service_labels, target));
+    let is_declared = mounts
+        .any(|(mount, target)| mount.is_written && !ServiceSettings::of(&template.service_labels).is_cache(target));
     // Only the managers know whether an anonymous volume is data.
     let is_bound =
         bindings.copies.iter().any(|it| it.is_in_use && it.service.eq_ignore_ascii_case(&template.service_name));

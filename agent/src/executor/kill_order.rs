@@ -5,8 +5,8 @@
 
 use std::path::Path;
 
-use skep_proto::model::cache::is_cache;
 use skep_proto::model::data::{is_disposable, is_system_path};
+use skep_proto::model::settings::ServiceSettings;
 
 use crate::order::Template;
 
@@ -25,7 +25,9 @@ pub(super) fn score(template: &Template, image_volumes: &[String]) -> i32 {
     }
     let mounts = template.spec.writable_mounts().filter(|it| !is_system_path(Path::new(&it.source)));
     let paths = mounts.map(|it| &it.target).chain(image_volumes);
-    let data = paths.filter(|path| !is_cache(&template.service_labels, path) && !is_disposable(Path::new(path)));
+    let data = paths.filter(|path| {
+        !ServiceSettings::of(&template.service_labels).is_cache(path) && !is_disposable(Path::new(path))
+    });
     data.map(|path| if container.has_database_at(path) { DATABASE } else { WITH_DATA }).min().unwrap_or(WITHOUT_DATA)
 }
 

@@ -4,12 +4,12 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::kept_volume::{KEPT_PATH, KEPT_SERVICE_ID, KEPT_SLOT};
-use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, policy_text};
-use skep_proto::model::cache::{cache_label, is_cache};
+use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode};
+use skep_proto::model::cache::cache_label;
 use skep_proto::model::data::{ImageVolumeSource, image_volume_path, is_path, is_shared_filesystem, source_text};
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::mount::VolumeOptions;
-use skep_proto::model::stack::{NAMESPACE_LABEL, recover_after, stack_of};
+use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
 use skep_proto::model::{
     DataKind, Moment, MountKind, NodeId, Service, ServiceId, ServiceSpec, Slot, Task, TaskState, UpdateState,
 };
@@ -42,15 +42,10 @@ pub(super) struct CoveredCopy<'a> {
     pub(super) policy: BackupPolicy,
 }
 
-/// Returns the policy in the label of a mount. An invalid label is from an earlier version, and counts as none.
-pub(super) fn written_policy(spec: &ServiceSpec, path: &str) -> BackupPolicy {
-    policy_text(&spec.labels, path).parse().unwrap_or_default()
-}
-
 /// Returns the policy of a mount.
 pub(super) fn policy_at(spec: &ServiceSpec, path: &str) -> BackupPolicy {
-    let mut policy = written_policy(spec, path);
-    if policy.schedule.is_none() && recover_after(&spec.labels).is_some() {
+    let mut policy = spec.settings().policy(path);
+    if policy.schedule.is_none() && spec.settings().recover_after().is_some() {
         policy.schedule = "@every 1m".parse().ok();
     }
     policy
@@ -121,7 +116,7 @@ fn writer_of<'a>(state: &'a State, claim: &DataClaim) -> Option<(&'a Service, &'
 /// Returns the plain volumes that a spec mounts read-only, with their paths.
 fn read_volumes(spec: &ServiceSpec) -> impl Iterator<Item = (String, &str)> {
     let read = spec.task.data_targets().filter(|(mount, _)| !mount.is_written && !mount.is_per_slot);
-    let read = read.filter(|(_, path)| !spec.labels.contains_key(&cache_label(path)) || !is_cache(&spec.labels, path));
+    let read = read.filter(|(_, path)| !spec.settings().is_marked_cache(path));
     read.map(|(mount, path)| (mount.source, path)).filter(move |(source, path)| is_plain_volume(spec, source, path))
 }
 
@@ -169,7 +164,7 @@ fn excluded<'a>(state: &'a State, covered: &BTreeMap<DataId, CoveredCopy<'_>>) -
 
 impl<'a> CoveredCopy<'a> {
     fn new(service: &'a Service, spec: &'a ServiceSpec, claim: Cow<'a, DataClaim>) -> Option<Self> {
-        let users = vec![(service, policy_text(&spec.labels, &claim.target))];
+        let users = vec![(service, spec.settings().policy_text(&claim.target))];
         let policy = policy_at(spec, &claim.target);
         Some(Self { id: claim.mark.id?, claims: Vec::new(), users, claim, spec, policy })
     }
@@ -187,7 +182,7 @@ impl<'a> CoveredCopy<'a> {
     }
 
     pub(super) fn policy_text(&self) -> &str {
-        policy_text(&self.spec.labels, &self.claim.target)
+        self.spec.settings().policy_text(&self.claim.target)
     }
 
     /// Orders the policies of the services that share a volume. One service alone cannot exclude it.
@@ -426,7 +421,7 @@ impl Uncovered {
 /// Returns the mounts of a spec that write to a file server, with their paths.
 fn mounts_on_servers(spec: &ServiceSpec) -> impl Iterator<Item = (String, &str)> {
     let filesystem = |path: &str| volume_at(spec, path).and_then(|it| it.driver_options.get("type"));
-    let written = spec.task.container.mounts.iter().filter(|it| !it.read_only && !is_cache(&spec.labels, &it.target));
+    let written = spec.task.container.mounts.iter().filter(|it| !it.read_only && !spec.settings().is_cache(&it.target));
     let on_servers = written.filter(move |it| filesystem(&it.target).is_some_and(|kind| is_shared_filesystem(kind)));
     on_servers.map(|it| (it.source.clone(), it.target.as_str()))
 }
@@ -445,7 +440,7 @@ pub(crate) fn plan_notices(state: &State, (id, spec): (ServiceId, &ServiceSpec),
     let read = read_volumes(spec).filter(|(source, _)| !has_writer(state, source, plan.specs));
     for (source, path) in written.chain(read).chain(mounts_on_servers(spec)) {
         let policy = policy_at(spec, path);
-        let is_asked = !policy_text(&spec.labels, path).is_empty();
+        let is_asked = !spec.settings().policy_text(path).is_empty();
         let has_any_target = state.backup_targets().next().is_some();
         if policy.mode == CaptureMode::Off || !(is_asked || has_any_target) {
             continue;

@@ -17,11 +17,11 @@ const ENGINE_FOLDERS: [&str; 4] = ["/var/lib/docker", "/var/lib/containerd", "/v
 /// Returns whether the bind mount at `target` is a relative path, is at the directory of a database, or has settings.
 pub(super) fn is_data(spec: &ServiceSpec, source: &str, target: &str) -> bool {
     let mount = spec.task.container.mounts.iter().find(|it| it.target == target);
-    let mut relative = spec.labels.get(PROJECT_DATA_LABEL).into_iter().flat_map(|list| list.split(':'));
+    let mut relative = spec.settings().project_data_paths();
     let is_meant = relative.any(|it| clean_path(it) == clean_path(target))
         || holds_state(spec, target)
         || spec.task.container.has_database_at(target)
-        || spec.labels.contains_key(&policy_label(target));
+        || spec.settings().has_own_policy(target);
     is_meant
         && mount.is_some_and(|it| matches!(it.kind, MountKind::Bind(_)) && !it.read_only)
         && !ENGINE_FOLDERS.iter().any(|it| Path::new(source).starts_with(it) || Path::new(it).starts_with(source))

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_common::duration::human_duration;
-use skep_proto::model::stack::{recover_after, stack_of};
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Moment, NodeState};
 use skep_proto::pb::{self, BackupJobPhase as Phase, RecoveryStage as Stage};
 
@@ -163,7 +163,7 @@ pub(super) fn of_few_managers(state: &State) -> Vec<pb::RecoveryNote> {
     if state.managers().count() >= MANAGERS_MIN {
         return Vec::new();
     }
-    let asking = state.services().filter(|it| recover_after(&it.spec.labels).is_some());
+    let asking = state.services().filter(|it| it.spec.settings().recover_after().is_some());
     let text = "the swarm has fewer than three managers, so the loss of one stops its services with data";
     let advice = "add nodes and run `skep node promote NODE`, or remove `recover_after`";
     let stacks = BTreeSet::from_iter(asking.filter_map(|it| stack_of(&it.spec.labels)));

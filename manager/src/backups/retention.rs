@@ -6,9 +6,7 @@
 use std::collections::BTreeMap;
 
 use prost::Message;
-use skep_proto::model::backup_policy::{
-    BackupPolicy, CaptureMode, Retention, policy_text, split_command, written_keep,
-};
+use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, Retention, split_command, written_keep};
 use skep_proto::model::data::source_text;
 use skep_proto::model::{Service, ServiceSpec};
 use skep_proto::pb;
@@ -102,10 +100,10 @@ impl KeepPlan<'_> {
         let unknown = pb::VolumeBackup::default();
         let mut records = state.volume_backups().filter(|it| it.source == source && present_on(state, it).is_some());
         let record = records.next().unwrap_or(&unknown);
-        let mut users = vec![(spec, policy_text(&spec.labels, path))];
+        let mut users = vec![(spec, spec.settings().policy_text(path))];
         for other in self.specs.iter().copied() {
             let mounts = other.task.data_targets().filter(|(mount, _)| mount.is_written && mount.source == source);
-            users.extend(mounts.map(|(_, path)| (other, policy_text(&other.labels, path))));
+            users.extend(mounts.map(|(_, path)| (other, other.settings().policy_text(path))));
         }
         let mut written = record.written_keeps.clone();
         written.retain(|name, _| {
@@ -133,7 +131,7 @@ pub(crate) fn shortening_notices(state: &State, service: &Service) -> Vec<String
         let plan = KeepPlan { specs: &[], is_rollback: is_rolled_back(state, service) };
         plan.shortening(state, source, path, spec)
     };
-    let with_keep = mounts.filter(|(_, path)| written_keep(policy_text(&spec.labels, path)).is_some());
+    let with_keep = mounts.filter(|(_, path)| written_keep(spec.settings().policy_text(path)).is_some());
     with_keep.filter_map(|(mount, path)| notice(&mount.source, path)).collect()
 }
 

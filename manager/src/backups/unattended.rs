@@ -12,11 +12,11 @@ use std::time::Duration;
 use skep_common::duration::human_duration;
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode};
 use skep_proto::model::data::source_text;
-use skep_proto::model::stack::{recover_after, stack_of};
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Availability, DownCause, Moment, Node, NodeState, ServiceId, ServiceSpec, Task};
 use skep_proto::pb::{self, BackupFailure};
 
-use super::coverage::{covered, is_coverable, policy_at, written_policy};
+use super::coverage::{covered, is_coverable, policy_at};
 use super::rebind::is_dispensable;
 use super::recovery::{LostNode, RecoveryPlan, longest_fence};
 use super::schedule::overdue_after;
@@ -87,7 +87,7 @@ pub(super) fn lost_stacks(state: &State) -> Vec<LostStack<'_>> {
 fn asking_stacks<'a>(state: &'a State, node: &Node) -> BTreeMap<&'a str, Duration> {
     let mut stacks = BTreeMap::<&str, Duration>::new();
     for service in state.claims().on_node(node.id).filter_map(|claim| state.claimant(claim)) {
-        if let (Some(name), Some(after)) = (stack_of(&service.spec.labels), recover_after(&service.spec.labels)) {
+        if let (Some(name), Some(after)) = (stack_of(&service.spec.labels), service.spec.settings().recover_after()) {
             let longest = stacks.entry(name).or_default();
             *longest = after.max(*longest);
         }
@@ -242,7 +242,7 @@ pub(crate) fn recovery_outlook(state: &State, id: ServiceId, spec: &ServiceSpec)
             source_text(&mount.source)
         ));
     }
-    let has_schedule = written.iter().any(|(_, path)| written_policy(spec, path).schedule.is_some());
+    let has_schedule = written.iter().any(|(_, path)| spec.settings().policy(path).schedule.is_some());
     let loss = if has_schedule { "the writes since then" } else { "about a minute of writes" };
     spec.task.is_single_writer().then(|| format!("it stops, and restarts elsewhere from a snapshot, without {loss}"))
 }

@@ -60,7 +60,7 @@ mod uses;
 pub(crate) mod warnings;
 mod writers;
 
-use skep_proto::model::cache::{cache_label, has_only_caches, is_cache};
+use skep_proto::model::cache::cache_label;
 use skep_proto::model::{DataKind, DataMount, Node, NodeId, Revision, Service, ServiceId, ServiceSpec, TaskSpec};
 
 pub use binding::{VolumeBinding, is_tied_to_data};
@@ -106,17 +106,17 @@ impl<'a> DataView<'a> {
 
     /// Returns whether the files that tasks write at a path have no value.
     pub(crate) fn is_cache(&self, path: &str) -> bool {
-        is_cache(&self.spec.labels, path)
+        self.spec.settings().is_cache(path)
     }
 
     /// Like [`Self::is_cache`]. A reader cannot declare that for all its mounts, because others have written them.
     pub(crate) fn is_cache_mount(&self, mount: &DataMount, target: &str) -> bool {
-        self.is_cache(target) && (mount.is_written || self.spec.labels.contains_key(&cache_label(target)))
+        if mount.is_written { self.is_cache(target) } else { self.spec.settings().is_marked_cache(target) }
     }
 
     /// Returns whether the spec lets tasks start without any of their files.
     fn may_leave_data(&self) -> bool {
-        self.task.placement.volume_move_after.is_some() || has_only_caches(&self.spec.labels)
+        self.task.placement.volume_move_after.is_some() || self.spec.settings().has_only_caches()
     }
 
     /// Returns what a node has under this name, or `None` if that is unknown.

@@ -6,7 +6,6 @@
 
 use std::path::Path;
 
-use skep_proto::model::cache::is_cache;
 use skep_proto::model::data::source_text;
 use skep_proto::model::{Mode, ServiceSpec};
 
@@ -29,7 +28,7 @@ fn overlap(spec: &ServiceSpec) -> Option<String> {
         return None;
     }
     let written =
-        spec.task.data_targets().filter(|(mount, target)| mount.is_written && !is_cache(&spec.labels, target));
+        spec.task.data_targets().filter(|(mount, target)| mount.is_written && !spec.settings().is_cache(target));
     for (mount, _) in written.filter(|(_, target)| is_database(spec, target)) {
         let is_shared_by_replicas = most > 1 && !mount.is_per_slot;
         let cure = if spec.update.start_first {

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_proto::model::cache::has_only_caches;
 use skep_proto::model::data::image_volume_path;
 use skep_proto::model::data_mark::DataMark;
 use skep_proto::model::{DataKind, Service, Slot, Task};
@@ -322,7 +321,8 @@ impl State {
         }
         let mut mounts =
             service.spec.task.data_targets().filter(|(mount, _)| view.is_mount_of(mount, claim)).peekable();
-        has_only_caches(&service.spec.labels) || (mounts.peek().is_some() && mounts.all(|(_, at)| view.is_cache(at)))
+        service.spec.settings().has_only_caches()
+            || (mounts.peek().is_some() && mounts.all(|(_, at)| view.is_cache(at)))
     }
 
     /// Returns whether the node of a claim has said that a user has deleted the data.

@@ -100,7 +100,7 @@ pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
 
 /// Returns the name under which the files have a service. A step before its start has no name of its own.
 fn main_name(spec: &ServiceSpec) -> String {
-    spec.labels.get(PRE_START_LABEL).map_or_else(|| spec.name.folded(), |main| main.to_ascii_lowercase())
+    spec.settings().pre_start_of().map_or_else(|| spec.name.folded(), |main| main.to_ascii_lowercase())
 }
 
 /// The use of a volume as the files of a stack have it, without the name of the stack.

@@ -3,18 +3,16 @@
 
 use std::collections::BTreeSet;
 
+use skep_proto::model::settings::ONE_COPY_LABEL;
 use skep_proto::model::{DataMount, Mode, Node, NodeId, ServiceId, ServiceSpec};
 
 use super::{DataNeed, DataNeeds, DataView};
-
-/// The label of a service whose replicas share their volumes from the start. Only `skep stack deploy` sets it.
-const ONE_COPY_LABEL: &str = "skep.one-copy";
 
 /// Lets the replicas of a new service share their volumes. An existing service keeps its way.
 pub(crate) fn choose_copies(spec: &mut ServiceSpec, live: Option<&ServiceSpec>) {
     let has_replicas = matches!(spec.mode, Mode::Replicated { replicas: 2.. });
     let is_due = has_replicas && spec.task.written_volumes().next().is_some();
-    if live.map_or(is_due, |live| live.labels.contains_key(ONE_COPY_LABEL)) {
+    if live.map_or(is_due, |live| live.settings().keeps_one_copy()) {
         spec.labels.insert(ONE_COPY_LABEL.to_owned(), true.to_string());
     }
 }
@@ -40,7 +38,7 @@ impl DataView<'_> {
 
     /// Returns the nodes on which all replicas can share a volume that has no files yet. Without any, they spread.
     pub(super) fn nodes_for_one_copy(&self, mount: &DataMount, source: &str) -> BTreeSet<NodeId> {
-        let is_wanted = self.spec.labels.contains_key(ONE_COPY_LABEL) && mount.is_written;
+        let is_wanted = self.spec.settings().keeps_one_copy() && mount.is_written;
         if !is_wanted || !self.stays_together(mount, source) || self.is_filled(source) {
             return BTreeSet::new();
         }

@@ -6,11 +6,12 @@ use skep_image_reference::ImageReference;
 use skep_proto::model::backup_policy::POLICY_LABEL;
 use skep_proto::model::confine::CONFINE_LABEL;
 use skep_proto::model::follow::{TOKEN_PREFIX, follow_command};
+use skep_proto::model::settings::PREVIEW_LABEL;
 use skep_proto::model::stack::RECOVER_LABEL;
 use skep_proto::model::{Moment, Seed};
 use skep_proto::pb::{self, FollowState, StackOrigin};
 
-use super::facts::{PREVIEW_LABEL, changes_for, may_deploy, released_at, revisions, running_commit};
+use super::facts::{changes_for, may_deploy, released_at, revisions, running_commit};
 use super::pause::{is_held, pause_of};
 use super::steps::restart;
 use super::{login, release, variables};

@@ -12,9 +12,6 @@ use super::variables::{names_in, unreleased};
 use crate::stack::{changes_since, has_tasks_of, source_of};
 use crate::store::{Change, State};
 
-/// The label of each service that a follower has deployed as a preview. A rollback restores it with the spec.
-pub(super) const PREVIEW_LABEL: &str = "skep.stack.preview-of";
-
 pub(super) fn revisions<'a>(state: &'a State, stack: &str) -> &'a [pb::StackRevision] {
     state.stack(stack).map_or(&[][..], |(_, content)| &content.revisions)
 }
@@ -81,7 +78,7 @@ pub(super) fn owns(state: &State, entry: &FollowedStack) -> bool {
     let mut services = state.services_of_stack(&entry.stack).filter(|service| !service.removing);
     !entry.preview_id.is_empty()
         && state.stack(&entry.stack).is_none_or(|(object, _)| object.id.to_string() == entry.preview_id)
-        && services.all(|service| service.spec.labels.contains_key(PREVIEW_LABEL))
+        && services.all(|service| service.spec.settings().is_preview())
 }
 
 /// Returns whether a preview would take over nothing that its follower has not created.

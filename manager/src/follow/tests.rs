@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_proto::model::backup_policy::POLICY_LABEL;
+use skep_proto::model::settings::PREVIEW_LABEL;
 use skep_proto::model::{Cluster, DataKind, Mode, Mount, Node, NodeRole, NodeState, ServiceName, Slot, TaskState};
 use skep_proto::pb::follower_report::Step;
 use skep_proto::pb::{self, FollowState, FollowerTask};
 
-use super::facts::{PREVIEW_LABEL, changes_for, shown};
+use super::facts::{changes_for, shown};
 use super::steps::PREVIEW_LIFE;
 use super::{deploys, news, release, settings, steps};
 use crate::fixture::{World, node_id, replicated};

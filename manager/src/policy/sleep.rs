@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use skep_proto::model::network::overlays;
+use skep_proto::model::settings::TimeSetting;
 use skep_proto::model::stack::{SLEEP_LABEL, StackContent, parse_sleep, stack_of};
 use skep_proto::model::{
     Availability, DesiredState, MountKind, Node, NodeState, ObjectKind, Service, ServiceSpec, Task, TaskState,
@@ -12,7 +13,7 @@ use crate::store::{NetworkMember, State};
 
 /// Returns the time in the label of a service, unless it means "never".
 fn own_time(spec: &ServiceSpec) -> Option<Duration> {
-    parse_sleep(spec.labels.get(SLEEP_LABEL)?).filter(|time| !time.is_zero())
+    spec.settings().sleep().time()
 }
 
 /// Returns the time without requests after which a stack with these specs sleeps. Each service with a
@@ -116,12 +117,12 @@ impl State {
 
     /// Returns why the label for sleep has no effect on a service that has it.
     pub(crate) fn sleep_warning(&self, spec: &ServiceSpec) -> Option<String> {
-        let text = spec.labels.get(SLEEP_LABEL).filter(|text| parse_sleep(text) != Some(Duration::ZERO))?;
         let stack = stack_of(&spec.labels).filter(|_| !spec.routes.is_empty());
-        let why = match (own_time(spec), stack) {
-            (None, _) => format!("{text:?} is no time of at least a second, such as 15m"),
+        let why = match (spec.settings().sleep(), stack) {
+            (TimeSetting::Absent | TimeSetting::Never, _) => return None,
+            (TimeSetting::Invalid(text), _) => format!("{text:?} is no time of at least a second, such as 15m"),
             (_, None) => "it belongs on a service that has a route and a stack".to_owned(),
-            (Some(_), Some(stack)) => {
+            (_, Some(stack)) => {
                 let specs = || self.services_of_stack(stack).filter(|it| !it.removing).map(|it| &it.spec);
                 match specs().find(|it| !it.routes.is_empty() && own_time(it).is_none()) {
                     Some(other) => format!("service {} has a route too, but not this label", other.name),

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_proto::model::backup_policy::{BackupPolicy, policy_text};
+use skep_proto::model::backup_policy::BackupPolicy;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Moment, Service};
 use skep_proto::pb::{self, DependencyCondition, SnapshotCause, StackState};
@@ -90,7 +90,7 @@ impl State {
             let Some(record) = claim.mark.id.and_then(|id| self.backup_of_data(id)) else { continue };
             // The record of a stack that has just returned may not be protected again yet.
             let returns = !record.is_protected() && claim.is_filled() && !claim.is_hold();
-            let policy: BackupPolicy = policy_text(&service.spec.labels, &claim.target).parse().unwrap_or_default();
+            let policy = service.spec.settings().policy(&claim.target);
             let is_usable = |it: &pb::RepositoryStatus| {
                 (it.is_wanted() || (returns && policy.uses(&it.target)))
                     && self.backup_target(&it.target).is_some_and(pb::BackupTarget::is_active)

@@ -46,7 +46,7 @@ fn digest(container: &ContainerSpec) -> Option<&str> {
 fn written_name(spec: &ServiceSpec) -> &str {
     let image = &spec.task.container.image;
     let familiar = |name: &str| ImageReference::parse(name).map(|it| it.familiar()).ok();
-    spec.labels.get(IMAGE_LABEL).filter(|label| familiar(label) == familiar(image)).unwrap_or(image)
+    spec.settings().written_image().filter(|label| familiar(label) == familiar(image)).unwrap_or(image)
 }
 
 /// Gives a spec the image with which its database runs, if only the meaning of the tag has changed.
@@ -59,7 +59,7 @@ pub(crate) fn keep(state: &State, spec: &mut ServiceSpec) -> Option<SkippedImage
         images.flat_map(|it| owners::names(state, it)).any(|it| owners::origin(&it) == ImageOrigin::Build)
     };
     let is_moved_tag = old != new && !name.contains('@') && name == written_name(&live.spec);
-    let follows_tag = spec.labels.get(PULL_POLICY_LABEL).is_some_and(|it| it == "always");
+    let follows_tag = spec.settings().always_pulls();
     if !is_moved_tag || follows_tag || !DataView::of_spec(state, live.id, spec).runs_database() || is_built(new) {
         return None;
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use skep_api::validate;
 use skep_proto::convert::required;
 use skep_proto::model::image::digest_in;
+use skep_proto::model::settings::TimeSetting;
 use skep_proto::model::stack::{NAMESPACE_LABEL, SLEEP_LABEL, find_cycle, is_same_image_name, parse_sleep, stack_of};
 use skep_proto::model::{
     FailureEvidence, Moment, Mount, MountKind, RestartCondition, RunState, Seed, Service, ServiceName, ServiceSpec,
@@ -179,10 +180,13 @@ impl StackDraft<'_> {
         let specs = || self.wanted.values().map(|(_, spec)| spec);
         let sleeps = sleep_time(specs()).is_some();
         let problem = |spec: &ServiceSpec| {
-            let text = spec.labels.get(SLEEP_LABEL).filter(|text| parse_sleep(text).is_none());
-            let invalid = text.map(|text| format!("{text:?} is no time of at least a second; write one such as 15m"));
-            let why =
-                invalid.or_else(|| Some(self.state.sleep_obstacle(self.name, spec).filter(|_| sleeps)?.to_string()))?;
+            let why = match spec.settings().sleep() {
+                TimeSetting::Invalid(text) => {
+                    format!("{text:?} is no time of at least a second; write one such as 15m")
+                }
+                _ if sleeps => self.state.sleep_obstacle(self.name, spec)?.to_string(),
+                _ => return None,
+            };
             Some((spec.name.to_string(), format!("let the stack sleep: {why}, or leave out x-skep.sleep")))
         };
         if let Some((subject, message)) = specs().find_map(problem) {

@@ -1,7 +1,8 @@
 //! Prepares the services of a stack whose data the leader may recover by itself.
 
 use skep_common::duration::human_duration;
-use skep_proto::model::stack::{RECOVER_FORM, RECOVER_LABEL, recover_after};
+use skep_proto::model::settings::TimeSetting;
+use skep_proto::model::stack::{RECOVER_FORM, RECOVER_LABEL};
 use skep_proto::model::{Mode, OnDisconnect, Service, ServiceId, ServiceSpec};
 use skep_proto::pb;
 
@@ -12,10 +13,13 @@ use crate::data::DataView;
 impl StackDraft<'_> {
     /// Lets a service with data stop itself before its recovery can begin. A written time wins.
     pub(super) fn fence_data(&mut self, spec: &mut ServiceSpec, request: &pb::DeployStackRequest) {
-        let Some(text) = spec.labels.get(RECOVER_LABEL) else { return };
         let (name, live) = (spec.name.to_string(), self.live.get(&spec.name.folded()).copied());
-        let Some(after) = recover_after(&spec.labels) else {
-            return self.problem(&name, format!("use recover_after: {text:?} is not {RECOVER_FORM}"), false);
+        let after = match spec.settings().recovery() {
+            TimeSetting::Absent | TimeSetting::Never => return,
+            TimeSetting::Invalid(text) => {
+                return self.problem(&name, format!("use recover_after: {text:?} is not {RECOVER_FORM}"), false);
+            }
+            TimeSetting::After(after) => after,
         };
         if spec.task.is_single_writer() || !self.has_data(spec, live, request) {
             return;
@@ -49,9 +53,9 @@ impl StackDraft<'_> {
     /// Says once what the loss of a node will cost. Refuses to begin in a swarm that could not recover.
     pub(super) fn announce_recovery(&mut self) {
         let state = self.state;
-        let asking = self.wanted.values().filter_map(|(id, spec)| Some((*id, spec, recover_after(&spec.labels)?)));
+        let asking = self.wanted.values().filter_map(|(id, spec)| Some((*id, spec, spec.settings().recover_after()?)));
         let asking = Vec::from_iter(asking);
-        let is_new = !asking.is_empty() && self.live.values().all(|it| recover_after(&it.spec.labels).is_none());
+        let is_new = !asking.is_empty() && self.live.values().all(|it| it.spec.settings().recover_after().is_none());
         let mut notices = Vec::new();
         for (id, spec, after) in asking {
             let time = human_duration(spec.task.on_disconnect.stops_after().unwrap_or(after).max(after)).to_lowercase();

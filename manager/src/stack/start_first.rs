@@ -5,7 +5,6 @@
 
 use std::path::Path;
 
-use skep_proto::model::cache::{has_only_caches, is_cache};
 use skep_proto::model::container::CONTAINER_PREFIX;
 use skep_proto::model::data::is_system_path;
 use skep_proto::model::{HealthTest, Mode, Mount, PublishMode, Service, ServiceSpec, Task, TaskSpec, TaskState};
@@ -69,7 +68,7 @@ fn conflict(spec: &ServiceSpec) -> Option<StopFirstReason<'_>> {
         let path = Path::new(&mount.source);
         let is_system =
             is_system_path(path) && (path.starts_with("/etc") || path.extension().is_some_and(|it| it == "sock"));
-        is_system || (is_cache(&spec.labels, &mount.target) && !holds_state(spec, &mount.target))
+        is_system || (spec.settings().is_cache(&mount.target) && !holds_state(spec, &mount.target))
     };
     let task = &spec.task;
     let shares_network =
@@ -194,7 +193,7 @@ impl StackDraft<'_> {
             _ => return None,
         };
         let reason = reason_to_stop_first(self.state, spec, open.image, Some(live))
-            .filter(|_| !has_only_caches(&spec.labels))?;
+            .filter(|_| !spec.settings().has_only_caches())?;
         let notice = format!("{subject} {} will be away during its update, because {}", spec.name, reason.explain());
         let is_update =
             |step: &pb::StackStep| step.name == spec.name.as_str() && step.action() == pb::StackAction::Update;

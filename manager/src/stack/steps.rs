@@ -42,7 +42,7 @@ impl StackDraft<'_> {
         label_jobs(specs);
         let names = step_names(graph);
         for spec in specs.iter_mut().filter(|spec| names.contains(spec.name.as_str())) {
-            let is_declared_job = spec.mode.is_job() && !spec.labels.contains_key(PRE_START_LABEL);
+            let is_declared_job = spec.mode.is_job() && spec.settings().pre_start_of().is_none();
             self.make_job(spec);
             if spec.mode.is_job() && !is_declared_job {
                 self.limit_tries(spec, graph);
@@ -104,7 +104,7 @@ impl StackDraft<'_> {
 fn label_jobs(specs: &mut [ServiceSpec]) {
     let positions: BTreeMap<String, usize> = specs.iter().map(|spec| spec.name.to_string()).zip(0..).collect();
     for position in 0..specs.len() {
-        let owner = specs[position].labels.get(PRE_START_LABEL).and_then(|name| positions.get(name));
+        let owner = specs[position].settings().pre_start_of().and_then(|name| positions.get(name));
         let Some(hash) = owner.map(|owner| task_hash(&specs[*owner])) else { continue };
         specs[position].labels.insert(HASH_LABEL.to_owned(), hash);
     }

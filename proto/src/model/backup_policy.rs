@@ -73,12 +73,6 @@ pub fn policy_label(path: &str) -> String {
     format!("{POLICY_LABEL}.{}", clean_path(path))
 }
 
-/// Returns the policy of the mount at a path. The default is the empty text.
-#[must_use]
-pub fn policy_text<'a>(labels: &'a BTreeMap<String, String>, path: &str) -> &'a str {
-    labels.get(&policy_label(path)).or_else(|| labels.get(POLICY_LABEL)).map_or("", String::as_str)
-}
-
 /// Returns the settings of a policy without its command, and the command.
 #[must_use]
 pub fn split_command(text: &str) -> (&str, Option<&str>) {

@@ -14,16 +14,3 @@ pub const CACHE_LABEL: &str = "skep.cache";
 pub fn cache_label(path: &str) -> String {
     format!("{CACHE_LABEL}.{}", clean_path(path))
 }
-
-/// Returns whether the files that a service writes at a path have no value. The label of the path comes first.
-#[must_use]
-pub fn is_cache(labels: &BTreeMap<String, String>, path: &str) -> bool {
-    labels.get(&cache_label(path)).or_else(|| labels.get(CACHE_LABEL)).is_some_and(|value| value == "true")
-}
-
-/// Returns whether none of the files that a service writes has a value.
-#[must_use]
-pub fn has_only_caches(labels: &BTreeMap<String, String>) -> bool {
-    let mut of_paths = labels.iter().filter(|(key, _)| key.starts_with(&cache_label("/")));
-    labels.get(CACHE_LABEL).is_some_and(|value| value == "true") && of_paths.all(|(_, value)| value == "true")
-}

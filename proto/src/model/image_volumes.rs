@@ -2,7 +2,7 @@
 
 use skep_common::terminal::quote;
 
-use super::cache::{cache_label, is_cache};
+use super::cache::cache_label;
 use super::mount::clean_path;
 use super::stack::{PRE_START_LABEL, stack_of};
 use crate::pb;
@@ -94,7 +94,7 @@ impl pb::ServiceSpec {
                 self.cache_advice(&path)
             )
         };
-        let is_open = |path: &String| path != "/" && !targets.contains(path) && !is_cache(&self.labels, path);
+        let is_open = |path: &String| path != "/" && !targets.contains(path) && !self.settings().is_cache(path);
         paths.filter(is_open).take(WARNINGS_MAX).map(warning).collect()
     }
 

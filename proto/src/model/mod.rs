@@ -72,6 +72,7 @@ pub mod rollout;
 pub mod route;
 pub mod schedule;
 pub mod service;
+pub mod settings;
 pub mod spec;
 pub mod stack;
 pub mod stop;

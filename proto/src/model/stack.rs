@@ -62,12 +62,6 @@ pub fn parse_recover_after(text: &str) -> Option<Duration> {
     skep_common::duration::parse(text).filter(|time| allowed.contains(time))
 }
 
-/// Returns the time after which the leader recovers the data of a service with these labels.
-#[must_use]
-pub fn recover_after(labels: &BTreeMap<String, String>) -> Option<Duration> {
-    parse_recover_after(labels.get(RECOVER_LABEL)?).filter(|_| stack_of(labels).is_some())
-}
-
 /// Parses a value of [`SLEEP_LABEL`]. The result is zero for "never", and `None` for an invalid value.
 #[must_use]
 pub fn parse_sleep(text: &str) -> Option<Duration> {

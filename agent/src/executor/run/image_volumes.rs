@@ -29,8 +29,8 @@ use skep_common::kept_volume::{
 use skep_common::path::clean_path;
 use skep_engine::container::{ContainerConfig, ContainerDetails, ContainerState, Containers, VolumeMount};
 use skep_engine::volume::{ANONYMOUS, Volume, VolumeError};
-use skep_proto::model::cache::is_cache;
 use skep_proto::model::data::{ImageVolumeSource, JOB_LABEL, REPLICAS_LABEL, is_disposable};
+use skep_proto::model::settings::ServiceSettings;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Mount, MountKind, TaskId, one_off};
 use skep_runtime::container::MountAccess;
@@ -222,7 +222,7 @@ fn may_become_data(order: &TaskOrder, mount: &VolumeMount) -> bool {
     let (labels, path) = (&order.template.service_labels, clean_path(&mount.target));
     let is_plain = mount.driver_options.is_empty() && mount.subpath.is_empty() && mount.access == MountAccess::Writable;
     let is_replica = order.slot > 0 && !labels.contains_key(JOB_LABEL);
-    is_plain && is_replica && !is_cache(labels, &path) && !is_disposable(Path::new(&path))
+    is_plain && is_replica && !ServiceSettings::of(labels).is_cache(&path) && !is_disposable(Path::new(&path))
 }
 
 fn turn(volume: &Volume) -> u64 {

@@ -16,7 +16,7 @@
 
 use std::fmt::Write;
 
-use skep_proto::model::stack::{NAMESPACE_LABEL, recover_after};
+use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{NodeId, OnDisconnect};
 use skep_proto::pb::{BackupFailure, BackupJobPhase as Phase};
 
@@ -87,7 +87,7 @@ impl ScriptedSwarm {
         spec.name = ServiceName::new(name).unwrap();
         let labels = labels.iter().map(|label| label.split_once('=').unwrap()).chain([(NAMESPACE_LABEL, "shop")]);
         spec.labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
-        if let Some(after) = recover_after(&spec.labels) {
+        if let Some(after) = spec.settings().recover_after() {
             spec.task.on_disconnect = OnDisconnect::StopAfter(after);
         }
         spec.task.container.mounts = vec![Mount { source: name.into(), target: "/d".into(), ..Mount::default() }];

@@ -1,5 +1,6 @@
 //! Warns about placement rules that probably do not work as the user expects.
 
+use skep_proto::model::settings::TimeSetting;
 use skep_proto::model::stack::SLEEP_LABEL;
 use skep_proto::model::{Node, Service, ServiceSpec};
 
@@ -13,7 +14,7 @@ pub(crate) fn spec_warnings(state: &State, spec: &ServiceSpec) -> impl Iterator<
 
 /// Returns `false` if a service with this spec has no warnings in any state of the cluster.
 pub(crate) fn can_have_warnings(spec: &ServiceSpec) -> bool {
-    spec.labels.contains_key(SLEEP_LABEL)
+    spec.settings().sleep() != TimeSetting::Absent
         || socket_warning(spec).is_some()
         || spec.mode.is_global()
         || !spec.task.placement.affinities.is_empty()

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_proto::model::network::overlays;
+use skep_proto::model::settings::TimeSetting;
 use skep_proto::model::stack::{SLEEP_LABEL, stack_of};
 use skep_proto::model::{Moment, ObjectKind, RunState, Seed, Service, UpdateState};
 use skep_proto::pb::{self, BackupJobKind, DependencyCondition};
@@ -39,7 +40,8 @@ pub(in crate::stack) struct SleepClock {
 impl SleepClock {
     /// Returns the stacks that are asleep or have the label, and forgets all others.
     pub(super) fn stacks(&mut self, state: &State) -> BTreeSet<String> {
-        let labelled = state.routed_services().map(|it| &it.spec.labels).filter(|it| it.contains_key(SLEEP_LABEL));
+        let labelled = state.routed_services().filter(|it| it.spec.settings().sleep() != TimeSetting::Absent);
+        let labelled = labelled.map(|it| &it.spec.labels);
         let objects = state.objects(ObjectKind::Stack).map(|object| object.spec.name.as_str());
         let asleep = objects.filter(|name| state.stack(name).is_some_and(|(_, it)| !it.rollout.asleep.is_empty()));
         let names: BTreeSet<String> =
