@@ -19,7 +19,8 @@ use skep_proto::model::{
 };
 
 use crate::data::{DataView, is_tied_to_data};
-use crate::store::{Change, ResolvedAffinity, State, Transaction};
+use crate::fit::ResolvedAffinity;
+use crate::store::{Change, State, Transaction};
 
 /// Maximum number of moves that one call returns, because finding each move scans all nodes. A
 /// later call returns the remaining moves.

@@ -8,10 +8,10 @@ use skep_proto::pb;
 
 use super::AccessError;
 use super::rules::OwnTask;
+use crate::access::spare_images::uses_digest;
 use crate::limits::{
     IMAGE_COPIES_MAX, IMAGE_COPIES_PER_NODE_MAX, IMAGE_REQUEST_PRICE, IMAGE_SEARCH_MAX, IMAGE_SOURCES_MAX,
 };
-use crate::policy::uses_digest;
 use crate::rate_limit::RateLimit;
 use crate::store::State;
 

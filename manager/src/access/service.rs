@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use futures_util::{Stream, StreamExt};
 use parking_lot::Mutex;
+use skep_proto::model::ServiceId;
 use skep_proto::model::text::{NAME_BYTES_MAX, shorten};
 use skep_proto::model::{NodeId, ObjectId, TaskId};
 use skep_proto::pb;
@@ -40,6 +41,7 @@ pub struct AccessService {
     links: NodeLinks,
     /// The node id of this manager.
     own: NodeId,
+    waker: Arc<dyn ServiceWaker>,
     stop: CancellationToken,
     permits: Arc<Semaphore>,
     copies: Arc<Mutex<CopyLimits>>,
@@ -59,12 +61,31 @@ impl TaskAccessService {
     }
 }
 
+/// Keeps a service from sleeping until it is dropped.
+pub type StaysAwake = Box<dyn std::fmt::Debug + Send + Sync>;
+
+/// Wakes a service before a user connects to one of its tasks.
+#[async_trait::async_trait]
+pub trait ServiceWaker: std::fmt::Debug + Send + Sync {
+    /// Keeps a service awake that has a running task.
+    fn keep_awake(&self, service: ServiceId) -> Option<StaysAwake>;
+
+    /// Wakes a service if it sleeps, and waits until it runs.
+    async fn wake(&self, service: Option<ServiceId>) -> Option<StaysAwake>;
+}
+
 impl AccessService {
     /// Creates the services. Their streams end when `stop` is cancelled.
     #[must_use]
-    pub fn new(store: StoreView, links: NodeLinks, own: NodeId, stop: CancellationToken) -> Self {
+    pub fn new(
+        store: StoreView,
+        links: NodeLinks,
+        own: NodeId,
+        waker: Arc<dyn ServiceWaker>,
+        stop: CancellationToken,
+    ) -> Self {
         let permits = Arc::new(Semaphore::new(TUNNELS_MAX));
-        Self { store, links, own, stop, permits, copies: Arc::default() }
+        Self { store, links, own, waker, stop, permits, copies: Arc::default() }
     }
 
     fn take_permit(&self) -> Result<OwnedSemaphorePermit, AccessError> {
@@ -259,7 +280,7 @@ impl Tunnels for AccessService {
         self.store.require_manager(&request)?;
         let word = &request.get_ref().r#ref;
         let service = self.store.read().service_by_name(word.split('.').next().unwrap_or_default()).map(|it| it.id);
-        let _awake = self.store.wake_stack_of(service).await;
+        let _awake = self.waker.wake(service).await;
         let task = target(&self.store.read(), word)?;
         Ok(Response::new(pb::TunnelTarget { task: task.to_bytes() }))
     }
@@ -303,7 +324,7 @@ impl Tunnels for AccessService {
             guest.peer = user.peer;
         }
         let service = TaskId::from_bytes(&guest.task).ok().and_then(|id| Some(self.store.read().task(id)?.service));
-        let awake = service.and_then(|service| self.store.use_stack_of(service));
+        let awake = service.and_then(|service| self.waker.keep_awake(service));
         let parts = to_node(pb::TunnelPart { guest: Some(Box::new(guest)), ..Default::default() }, from_user);
         let asking = self.links.ask(node, TUNNEL_ACCEPT_TIME_MAX, |mut it| async move { it.serve_guest(parts).await });
         let from_node = asking.await.map_err(|failure| self.unreached(node, failure))?;

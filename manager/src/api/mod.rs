@@ -29,8 +29,9 @@ pub mod tokens;
 pub mod validate;
 pub mod webhook;
 
-pub use crate::requests::{data, routes};
+pub use crate::requests::data;
 #[doc(inline)]
 pub use crate::requests::{error, lookup, network, node_removal, rollout, single_writer};
+pub use crate::routes::rules as routes;
 pub use error::ApiError;
 pub use service::{ControlService, PeerStatus};

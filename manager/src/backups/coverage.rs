@@ -22,8 +22,8 @@ use super::{automatic, host_paths};
 use crate::data::DataView;
 use crate::data::explain::bound_data;
 use crate::data::mark_on;
-use crate::policy::fallback_spec;
 use crate::store::{Change, DataClaim, State};
+use crate::updates::fallback_spec;
 
 /// The name of a repository has at most this many characters of the name of its volume.
 const NAME_CHARS_MAX: usize = 100;

@@ -58,6 +58,7 @@ mod safety;
 mod schedule;
 mod service;
 mod sources;
+mod step_data;
 mod steps;
 mod targets;
 #[cfg(test)]
@@ -78,7 +79,10 @@ pub(crate) use retention::{KeepPlan, shortening_notices};
 pub use run::check_period;
 pub(crate) use run::run;
 pub(crate) use safety::before_jobs_of;
+pub(crate) use service::link::BackupLink;
+pub use service::link::TargetAccess;
 pub(crate) use service::{BackupAgentService, BackupService, HolderService, snapshot_before_removal};
+pub(crate) use step_data::SNAPSHOT_WAIT_MAX;
 pub use steps::{RestoreFacts, advance_jobs, after_report, cancel_restores, plan_restore, start_due_jobs};
 pub(crate) use unattended::{MANAGERS_MIN, recovery_outlook};
 

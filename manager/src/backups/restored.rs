@@ -12,7 +12,7 @@ use super::RestoredSwarm;
 use super::choice::short_id;
 use super::rebind::rebound;
 use super::restore::RestoreDraft;
-use crate::requests::steps::missed_steps;
+use crate::releases::steps::missed_steps;
 use crate::store::DataClaim;
 
 /// Returns a time in Unix milliseconds as users read it.

@@ -21,9 +21,9 @@ use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, late_recor
 use super::jobs::{has_open_job, new_job, put};
 use super::retention::with_keep;
 use super::schedule::destination;
+use crate::backups::SNAPSHOT_WAIT_MAX;
 use crate::data::DataView;
 use crate::data::mark_on;
-use crate::policy::SNAPSHOT_WAIT_MAX;
 use crate::store::{Change, State};
 
 /// Returns the node of a record, if its last report shows the data.

@@ -35,6 +35,8 @@ pub mod root;
 pub mod rotation;
 pub mod run;
 pub mod service;
+#[cfg(test)]
+mod tests;
 pub mod token;
 
 pub use certificate::{Subject, sign_request};

@@ -11,7 +11,8 @@ use skep_proto::model::{Node, NodeState};
 use skep_proto::pb::{ChallengeZone, NameReach};
 
 use super::attempts::NameCheck;
-use crate::store::{EdgeReports, State};
+use crate::routes::EdgeReports;
+use crate::store::State;
 
 /// The answer of a resolver. Of several answers, the greatest counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

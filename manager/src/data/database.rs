@@ -1,6 +1,8 @@
 //! Finds the known databases. On shared storage, a second server must not start while the first one may still run.
 
+use skep_proto::model::data::is_shared_filesystem;
 use skep_proto::model::{DataKind, Mode, NodeId, Slot, Task};
+use skep_proto::model::{Mount, MountKind, Service};
 
 use super::DataView;
 use super::losses::is_on_server;
@@ -23,6 +25,19 @@ impl State {
             return false;
         }
         view.has_database_on_server() || view.has_database_on_shared_source(task.slot, node)
+    }
+
+    /// Returns whether a service writes files that other machines also see.
+    pub fn writes_shared_storage(&self, service: &Service) -> bool {
+        let is_on_server = |mount: &Mount| match &mount.kind {
+            MountKind::Volume(options) => options.driver_options.get("type").is_some_and(|it| is_shared_filesystem(it)),
+            _ => false,
+        };
+        service.spec.task.container.mounts.iter().any(|mount| !mount.read_only && is_on_server(mount))
+            || self
+                .claims()
+                .of_service(&service.spec.name.folded())
+                .any(|it| it.is_shared && self.claimant(it).is_some())
     }
 }
 

@@ -57,6 +57,7 @@ mod tests;
 mod tie;
 pub(crate) mod together;
 mod uses;
+mod volume_users;
 pub(crate) mod warnings;
 mod writers;
 

@@ -7,12 +7,13 @@ use skep_proto::model::data::DATA_BYTES_MAX;
 use skep_proto::model::{FeatureLevel, NodeId};
 use skep_proto::pb;
 
-use crate::policy::{job_for_node, volume_orders};
+use crate::platform::{NodeOrders, SharedRules};
 use crate::store::State;
 
 /// The paths that a session has sent to its agent.
 #[derive(Debug, Default)]
 pub(super) struct SentPaths {
+    rules: SharedRules,
     paths: Option<Arc<BTreeSet<String>>>,
     copies: Option<pb::BoundCopies>,
     moves: Option<pb::VolumeOrders>,
@@ -22,6 +23,10 @@ pub(super) struct SentPaths {
 }
 
 impl SentPaths {
+    pub(super) fn new(rules: SharedRules) -> Self {
+        Self { rules, ..Self::default() }
+    }
+
     /// Adds the parts that have changed to the assignments.
     pub(super) fn add_to(
         &mut self,
@@ -31,9 +36,8 @@ impl SentPaths {
     ) -> Vec<pb::Assignments> {
         let watched_paths = self.changed_paths(state);
         let bound_copies = changed(&mut self.copies, state.bound_copies(node));
-        let volume_orders = changed(&mut self.moves, volume_orders(state, node));
-        let jobs = state.backup_jobs_on(node).map(|job| job_for_node(state, job)).collect();
-        let backup_jobs = changed(&mut self.jobs, pb::BackupJobs { jobs });
+        let NodeOrders { moves, jobs } = self.rules.orders(state, node);
+        let (volume_orders, backup_jobs) = (changed(&mut self.moves, moves), changed(&mut self.jobs, jobs));
         if watched_paths.is_some() || bound_copies.is_some() || volume_orders.is_some() || backup_jobs.is_some() {
             pages.resize_with(pages.len().max(1), Default::default);
             let first = std::mem::take(&mut pages[0]);

@@ -8,6 +8,7 @@ mod open_session;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::platform::SharedRules;
 use skep_proto::model::moment::millis;
 use skep_proto::model::{ClusterEpoch, Moment, NodeId, SessionId};
 use skep_proto::pb;
@@ -50,6 +51,7 @@ type Outgoing = mpsc::Sender<Result<pb::ManagerMessage, Status>>;
 #[derive(Clone, Debug)]
 pub struct Dispatcher {
     pub(super) store: Store,
+    rules: SharedRules,
     pub(super) registry: SessionRegistry,
     /// The streams that have no session yet.
     arrivals: SessionRegistry,
@@ -93,10 +95,11 @@ impl Dispatcher {
     /// Creates the service. `own` is the Raft id of this manager. `leader` contains the Raft id of
     /// the current leader.
     #[must_use]
-    pub fn new(store: Store, own: u64, leader: watch::Receiver<Option<u64>>) -> Self {
+    pub fn new(store: Store, rules: SharedRules, own: u64, leader: watch::Receiver<Option<u64>>) -> Self {
         let (registry, channels) = (SessionRegistry::default(), watch::Sender::new(None));
         Self {
             store,
+            rules,
             registry,
             arrivals: SessionRegistry::default(),
             clock: Clock::start(),

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use crate::platform::SharedRules;
 use skep_proto::chain::chain;
 use skep_proto::convert::required;
 use skep_proto::model::digest::PartDigests;
@@ -123,7 +124,13 @@ pub fn say(message: ToAgent) -> pb::ManagerMessage {
 impl SessionQueue {
     /// Creates a session whose first message is `Welcome`.
     #[must_use]
-    pub fn new(node: NodeId, session: SessionId, settings: &SessionSettings, state: &State) -> Self {
+    pub fn new(
+        node: NodeId,
+        session: SessionId,
+        settings: &SessionSettings,
+        rules: SharedRules,
+        state: &State,
+    ) -> Self {
         let mut queue = Self {
             node,
             session,
@@ -133,7 +140,7 @@ impl SessionQueue {
             usage_round: 0,
             sent: SentAssignments::default(),
             networks: SentNetworks::default(),
-            paths: SentPaths::default(),
+            paths: SentPaths::new(rules),
             credentials: None,
             is_to_renew: false,
             sent_policy: None,

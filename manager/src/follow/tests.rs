@@ -362,7 +362,7 @@ fn restored_state_keeps_a_follower_and_a_trial_pauses_it() {
     let mut copy = builder.finish(99);
     assert_eq!(copy.follower("shop-*"), before.as_ref());
     let fresh = Cluster::clone(copy.cluster().unwrap());
-    copy.separate(fresh, site.world.now).unwrap();
+    copy.separate(fresh, |_, _| false, site.world.now).unwrap();
     assert!(copy.follower("shop-*").unwrap().is_paused);
 }
 

@@ -9,9 +9,9 @@ use skep_proto::pb::{self, ImageOrigin};
 
 use super::usage::{GRACE, keys_in, keys_of};
 use super::{ClusterImageError, owners};
+use crate::answers::transfer_address;
 use crate::data::explain::name_of;
 use crate::limits::IMAGE_BLOBS_MAX;
-use crate::policy::transfer_address;
 use crate::store::{Change, State};
 
 /// Number of nodes that store each image.

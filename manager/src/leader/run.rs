@@ -120,8 +120,8 @@ fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken, lo
     loops.spawn(crate::autoscaler::run(store.clone(), token.clone()));
     loops.spawn(volumes::run(store.clone(), token.clone()));
     loops.spawn(crate::backups::run(store.clone(), token.clone()));
-    loops.spawn(scheduler::run(store.clone(), token.clone()));
-    loops.spawn(orchestrator::run(store, token.clone()));
+    loops.spawn(scheduler::run(store.clone(), crate::answers::stored_rules(), token.clone()));
+    loops.spawn(orchestrator::run(store.clone(), crate::routes::rule_changes(store.view()), token.clone()));
 }
 
 /// Logs the panic of a loop. The other loops must not continue without the failed loop, so all

@@ -50,7 +50,7 @@ fn allocator_finishes_its_work_despite_any_interruption() {
 
 #[test]
 fn scheduler_finishes_its_work_despite_any_interruption() {
-    Trial::new("scheduler", |bed| scheduler::run(bed.store(), bed.stop()))
+    Trial::new("scheduler", |bed| scheduler::run(bed.store(), crate::answers::stored_rules(), bed.stop()))
         .given(|world| {
             let service = world.create(replicated(4));
             let tasks = (1..=4).map(|slot| pending(u128::from(slot), service, Slot::Replica(slot)));
@@ -99,18 +99,19 @@ fn route_table_is_published_despite_any_interruption() {
 
 #[test]
 fn orchestrator_finishes_its_work_despite_any_interruption() {
-    Trial::new("orchestrator", |bed| orchestrator::run(bed.store(), bed.stop()))
-        .given(|world| {
-            world.create(named("a", replicated(2)));
-            world.create(ServiceSpec { mode: Mode::Global, ..named("b", replicated(0)) });
-        })
-        .run(|bed| {
-            let state = bed.store.read();
-            let live =
-                |service: ServiceId| state.tasks().filter(|task| task.service == service && task.is_live()).count();
-            let wanted = |service: &ServiceSpec| if service.mode == Mode::Global { 3 } else { 2 };
-            state.services().all(|service| live(service.id) == wanted(&service.spec))
-        });
+    Trial::new("orchestrator", |bed| {
+        orchestrator::run(bed.store(), crate::routes::rule_changes(bed.store().view()), bed.stop())
+    })
+    .given(|world| {
+        world.create(named("a", replicated(2)));
+        world.create(ServiceSpec { mode: Mode::Global, ..named("b", replicated(0)) });
+    })
+    .run(|bed| {
+        let state = bed.store.read();
+        let live = |service: ServiceId| state.tasks().filter(|task| task.service == service && task.is_live()).count();
+        let wanted = |service: &ServiceSpec| if service.mode == Mode::Global { 3 } else { 2 };
+        state.services().all(|service| live(service.id) == wanted(&service.spec))
+    });
 }
 
 #[test]
@@ -308,7 +309,8 @@ fn come_back(bed: &TestBed) {
 #[test]
 fn leader_restarts_all_loops_after_every_interruption() {
     let start = |bed: &TestBed| {
-        let dispatcher = Dispatcher::new(bed.store.clone(), OWN, watch::channel(Some(OWN)).1);
+        let dispatcher =
+            Dispatcher::new(bed.store.clone(), crate::answers::stored_rules(), OWN, watch::channel(Some(OWN)).1);
         let context =
             LeaderContext { store: bed.store.clone(), dispatcher, consensus: bed.consensus(), dialer: dialer() };
         lead(context, bed.leadership(), bed.stop())

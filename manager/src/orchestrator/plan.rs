@@ -7,7 +7,7 @@ use skep_proto::model::{DesiredState, Moment, Seed, Service, ServiceId, Slot, Ta
 
 use super::view::PlannerView;
 use super::{global, job, reaper, replicated};
-use crate::policy::Findings;
+use crate::platform::{NoPlatform, PlatformRules};
 use crate::store::{Change, State, Transaction};
 
 /// Maximum number of changes in one proposal. Applying a change takes about a microsecond, so
@@ -44,8 +44,8 @@ pub(crate) struct LeaderMemory<'a> {
     pub(crate) led_since: Moment,
     /// The last time at which this leader saw a node become available for tasks, or zero.
     pub(crate) node_arrived_at: Moment,
-    /// With findings, an update with routes also waits for its requests.
-    pub(crate) findings: Option<&'a Findings>,
+    /// They say whether an update may go on.
+    pub(crate) rules: &'a dyn PlatformRules,
 }
 
 /// Plans which tasks of a service to create, stop and delete. The plan is empty if the service does
@@ -53,7 +53,7 @@ pub(crate) struct LeaderMemory<'a> {
 /// this manager became the leader.
 #[must_use]
 pub fn plan(state: &State, service: ServiceId, (now, led_since): (Moment, Moment), seed: Seed) -> TaskPlan {
-    let leader = LeaderMemory { led_since, node_arrived_at: Moment(0), findings: None };
+    let leader = LeaderMemory { led_since, node_arrived_at: Moment(0), rules: &NoPlatform };
     plan_as_leader(state, service, now, leader, seed)
 }
 
@@ -70,7 +70,7 @@ pub(crate) fn plan_as_leader(
     let Some(service) = service else { return TaskPlan::default() };
     let mut view = PlannerView::new(state, service, now, leader.led_since);
     view.node_arrived_at = leader.node_arrived_at;
-    view.gate = leader.findings.map(|findings| state.service_gate(service, findings)).unwrap_or_default();
+    view.gate = leader.rules.gate(state, service);
     let mut draft = PlanDraft::new(now, seed);
     if service.removing {
         reaper::remove_service(&view, &mut draft);

@@ -14,7 +14,7 @@ use super::plan::{LeaderMemory, PROPOSED_MAX, TaskPlan, plan_as_leader};
 use super::reaper::plan_nodes;
 use super::view::CLOCK_TOLERANCE;
 use super::work_queue::WorkQueue;
-use crate::policy::Findings;
+use crate::platform::{RulesChange, SharedRules};
 use crate::store::{Change, ChangedObjects, FULL_DISK_RETRY, Refusal, Release, State, Transaction, TransactionResult};
 
 /// Delay before a retry after a refused plan or a failed proposal. The retry usually comes sooner:
@@ -39,8 +39,7 @@ pub struct Planner {
     /// The last time at which a node was added to `available`. It only shortens restart delays, so
     /// the next leader does not need it.
     node_arrived_at: Moment,
-    /// What requests have shown about releases. `None` if no requests are judged.
-    findings: Option<Findings>,
+    rules: SharedRules,
 }
 
 /// The changes that the planner has collected in one round.
@@ -94,18 +93,12 @@ impl Planner {
         }
     }
 
-    /// Takes the newest findings, and queues the services whose findings have changed.
-    pub(super) fn set_findings(&mut self, state: &State, findings: Findings, now: Moment) {
-        let known = self.findings.take().unwrap_or_default();
-        for (release, _) in findings.iter().filter(|(release, finding)| known.get(release) != Some(finding)) {
-            match release {
-                Release::Service { id, .. } => self.queue.schedule(*id, now),
-                Release::Stack { name, .. } => {
-                    state.services_of_stack(name).for_each(|service| self.queue.schedule(service.id, now));
-                }
-            }
+    /// Takes the newest rules, and queues the services whose gates may have changed.
+    pub(super) fn set_rules(&mut self, change: RulesChange, now: Moment) {
+        for service in change.services {
+            self.queue.schedule(service, now);
         }
-        self.findings = Some(findings);
+        self.rules = change.rules;
     }
 
     /// Returns the time when the next round is due if no change wakes the loop earlier.
@@ -122,7 +115,7 @@ impl Planner {
     /// long, if that check is due.
     pub fn begin_round(&mut self, state: &State, now: Moment, seed: Seed) -> PlanningRound {
         if self.is_clock_set_back(now) {
-            *self = Self { findings: self.findings.take(), ..Self::default() };
+            *self = Self { rules: self.rules.clone(), ..Self::default() };
         }
         self.last_round_at = self.last_round_at.max(now);
         self.led_since.get_or_insert(now);
@@ -153,7 +146,7 @@ impl Planner {
         let leader = LeaderMemory {
             led_since: self.led_since.unwrap_or(now),
             node_arrived_at: self.node_arrived_at,
-            findings: self.findings.as_ref(),
+            rules: &*self.rules,
         };
         let mut plan = plan_as_leader(state, service, now, leader, seed);
         if let Some(at) = plan.wake_at {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::platform::RulesChange;
+use futures_util::{Stream, StreamExt};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
@@ -16,27 +18,24 @@ pub const TOPICS: Topics = Topics { services: true, nodes: true, cluster: true, 
 /// tasks would otherwise delay the sessions of nodes by a second.
 const YIELD_AFTER: Duration = Duration::from_millis(10);
 
-/// Runs the orchestrator until this manager loses leadership or `stop` is cancelled.
-pub async fn run(store: Store, stop: CancellationToken) {
-    stop.run_until_cancelled(orchestrate(&store)).await;
+/// Runs the orchestrator until this manager loses leadership or `stop` is cancelled. `rules` has the first
+/// rules of the platform at once, and then each change.
+pub async fn run(store: Store, rules: impl Stream<Item = RulesChange>, stop: CancellationToken) {
+    stop.run_until_cancelled(orchestrate(&store, rules)).await;
 }
 
-async fn orchestrate(store: &Store) {
+async fn orchestrate(store: &Store, rules: impl Stream<Item = RulesChange>) {
     let mut subscription = store.subscribe_to(TOPICS);
     let mut planner = Planner::default();
     let mut clock = PlanningClock::start();
-    let mut findings = store.edges().findings.subscribe();
-    findings.mark_changed();
+    let mut rules = std::pin::pin!(rules.fuse());
     info!("orchestrator started");
     loop {
         let now = clock.now();
         let wait = planner.due(now).since(now);
         tokio::select! {
             biased;
-            Ok(()) = findings.changed() => {
-                let newest = findings.borrow_and_update().clone();
-                planner.set_findings(&store.read(), newest, clock.now());
-            }
+            Some(change) = rules.next() => planner.set_rules(change, clock.now()),
             changes = subscription.changed() => planner.enqueue_changes(&store.read(), &changes, clock.now()),
             () = tokio::time::sleep(wait) => {}
         }
@@ -102,7 +101,9 @@ mod tests {
 
     #[tokio::test]
     async fn orchestrator_loop_manages_the_tasks_of_a_service() {
-        let running = RunningLoop::start(1, replicated(10_000), run).await;
+        let running =
+            RunningLoop::start(1, replicated(10_000), |store, stop| run(store, futures_util::stream::empty(), stop))
+                .await;
         running.wait_for("made", |store| store.read().task_count() == 10_000).await;
         let if_version = running.store.read().service(SERVICE).unwrap().meta.version;
         running.propose(vec![Change::RemoveService { service: SERVICE, if_version }]).await;

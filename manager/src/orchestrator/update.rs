@@ -34,8 +34,8 @@ use super::plan::{PROPOSED_MAX, PlanDraft, REASONS_MAX, SuccessorOptions, stop_t
 use super::slot::{SlotPhase, blockers};
 use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{displaced, drain, failure, monitor, room};
-use crate::policy::{ReleaseGate, spec_in_force};
 use crate::store::Change;
+use crate::updates::{ReleaseGate, spec_in_force};
 
 /// Maximum number of running slots that are updated in one plan. The changes for these slots form
 /// one transaction, which must fit into a proposal. The next plan updates more slots.

@@ -20,10 +20,8 @@ pub mod node_removal;
 pub(crate) mod owner;
 pub mod rollout;
 mod room;
-pub mod routes;
 pub(crate) mod service_progress;
 pub mod single_writer;
-pub(crate) mod steps;
 
 pub(crate) use error::ApiError;
 pub(crate) use handover::Handover;

@@ -61,15 +61,6 @@ pub fn rollback(service: &Service, to: Option<u64>) -> Result<Change, RolloutErr
     Ok(Change::RollbackService { service: service.id, if_version: service.meta.version, to, cause: None })
 }
 
-/// Like [`rollback`], but also fails if the earlier spec has failed, or the cluster has lost its image.
-pub(crate) fn checked_rollback(state: &State, service: &Service, to: Option<u64>) -> Result<Change, ApiError> {
-    let spec = to.map_or(service.previous_spec.as_deref(), |to| service.past_spec(to));
-    match spec.and_then(|spec| crate::images::records::lost_image(state, spec, Some(&service.spec))) {
-        Some(image) => Err(RolloutError::LostImage { name: service.spec.name.to_string(), image }.into()),
-        None => unless_failed(service, rollback(service, to)?),
-    }
-}
-
 /// Returns the change, unless it is a rollback to a version that has failed.
 pub(crate) fn unless_failed(service: &Service, change: Change) -> Result<Change, ApiError> {
     let Change::RollbackService { to, .. } = change else { return Ok(change) };

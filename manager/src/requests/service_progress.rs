@@ -18,6 +18,7 @@ pub(crate) use super::data::check_external_volumes;
 pub use job::JobCount;
 pub(crate) use restarts::{follows_failure, watch_restarts};
 pub use tally::{ServiceTally, tally_services};
+pub use warnings::service_warnings;
 pub(crate) use warnings::{affinity_warning, can_have_warnings, confinement_warning, spec_warnings};
 
 use super::single_writer::wait_reason;

@@ -9,8 +9,9 @@ use skep_proto::pb::{self, RouteState, RouteTls};
 
 use super::table::{RouteOffer, chosen_routes, is_stopped, item_keys, serving_tasks, stand_in};
 use super::versions::{has_ready_newest, route_for};
-use crate::policy::{fallback_spec, spec_in_force};
-use crate::store::{EdgeReports, RouteTable, State};
+use crate::routes::{EdgeReports, RouteTable};
+use crate::store::State;
+use crate::updates::{fallback_spec, spec_in_force};
 
 /// The words of a user name no route.
 #[derive(Debug, thiserror::Error)]

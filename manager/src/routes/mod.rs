@@ -22,6 +22,7 @@ mod listing;
 mod pause;
 mod probes;
 mod proxies;
+pub mod rules;
 mod run;
 mod service;
 pub(crate) mod table;
@@ -29,5 +30,7 @@ mod versions;
 
 pub(crate) use listing::{RouteListing, UnknownRoute};
 pub(crate) use pause::{PauseError, PauseTarget};
+pub use run::edges::rule_changes;
+pub(crate) use run::edges::{EdgeBoard, EdgeReports, OpenQuestion, RouteTable};
 pub(crate) use run::run;
 pub(crate) use service::RouteService;

@@ -10,7 +10,8 @@ use skep_proto::pb::edge_item::Item;
 use skep_proto::pb::{self, RouteState};
 
 use crate::limits::{PAUSE_PAGE_BYTES_MAX, STACK_PAUSES_BYTES_MAX};
-use crate::store::{Change, EdgeReports, State};
+use crate::routes::EdgeReports;
+use crate::store::{Change, State};
 
 const PAGE_KIB_MAX: usize = PAUSE_PAGE_BYTES_MAX >> 10;
 

@@ -1,5 +1,6 @@
 //! The leader's loop that keeps the route table up to date.
 
+pub(super) mod edges;
 pub(super) mod watch;
 
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use super::judge;
 use super::pause::with_pauses;
 use super::table::{items, successor};
 use crate::edge_identity::edge_identity;
-use crate::policy::Findings;
+use crate::releases::Findings;
 use crate::store::{State, Store, Topics, update_pause};
 use crate::sys;
 

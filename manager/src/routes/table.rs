@@ -10,9 +10,11 @@ use skep_proto::pb;
 use skep_proto::pb::edge_item::Item;
 
 use super::versions::{ServiceVersions, VersionedRoute, has_ready_newest, route_for};
-use crate::policy::{fallback_spec, runs_earlier_program};
-use crate::requests::routes::access_rules;
-use crate::store::{RouteTable, State, is_ready};
+use crate::releases::runs_earlier_program;
+use crate::routes::RouteTable;
+use crate::routes::rules::access_rules;
+use crate::store::{State, is_ready};
+use crate::updates::fallback_spec;
 
 /// A route of a service. `spec` is its current spec, or the previous one.
 #[derive(Clone, Copy)]

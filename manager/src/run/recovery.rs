@@ -103,7 +103,9 @@ impl Manager {
     pub fn separate_for_trial(state: &mut State) -> Result<Vec<String>, ManagerError> {
         let spec = state.cluster().ok_or(ManagerError::NoCluster)?.spec;
         let fresh = generate_cluster(spec, sys::now()).map_err(ManagerError::Keys)?;
-        state.separate(fresh, sys::now()).map_err(|_| ManagerError::NoCluster)
+        state
+            .separate(fresh, crate::store::State::writes_shared_storage, sys::now())
+            .map_err(|_| ManagerError::NoCluster)
     }
 
     /// Contacts each manager that is listed in `state`, and returns the hostnames and addresses of

@@ -91,14 +91,16 @@ impl ManagerServer {
         let NodeIdentity { node, certificate, key, root, .. } = identity;
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let links = NodeLinks::new(store.clone());
-        let dispatcher = Dispatcher::new(store.clone(), consensus.own_id(), leader.clone());
+        let dispatcher =
+            Dispatcher::new(store.clone(), crate::answers::stored_rules(), consensus.own_id(), leader.clone());
         let peer_status = PeerStatus { leader: leader.clone(), reachable: reachable.clone(), group: consensus.group() };
         let images = crate::images::ImageService::new(store.view(), links.clone(), stop.clone());
         let history = HistoryService::new(store.view(), links.clone(), stop.clone());
         let guard = Guard::new(store.view(), *node);
         let routes = crate::routes::RouteService::new(store.view());
         let backups = crate::backups::BackupService::new(store.view(), stop.clone()).with_links(links.clone());
-        let access = AccessService::new(store.view(), links.clone(), *node, stop.clone());
+        let waker = std::sync::Arc::new(crate::sleep::StackWaker(store.view()));
+        let access = AccessService::new(store.view(), links.clone(), *node, waker, stop.clone());
         let task_access = TaskAccessService::new(store.clone(), access.clone());
         let membership = MembershipService::new(store.clone(), Arc::clone(&consensus), dialer.clone(), *node);
         // A service that answers users gets `store.view()`, so it can propose only with a reviewer.

@@ -72,7 +72,18 @@ mod tests {
             let service = world.create(replicated(4));
             (1..=4).for_each(|slot| _ = world.task(service, Slot::Replica(slot)));
             let avoided = (&BTreeSet::new(), &[node_id(1)].into());
-            let placed = plan_with(&world.state, Moment(0), Seed::new(1), false, avoided).placed;
+            let placed = plan_with(
+                &world.state,
+                Moment(0),
+                Seed::new(1),
+                false,
+                crate::scheduler::plan::PassFacts {
+                    rules: &crate::platform::NoPlatform,
+                    unsettled: avoided.0,
+                    unreachable: avoided.1,
+                },
+            )
+            .placed;
             assert_eq!(Vec::from_iter(placed.iter().map(|it| it.node)), [expected; 4]);
         }
     }

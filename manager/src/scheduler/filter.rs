@@ -8,7 +8,8 @@ use skep_proto::model::{Constraint, GenericResource, Node, Placement, Revision, 
 use super::node_set::{NodeSet, Resource, demand};
 use crate::data::{DataNeeds, DataView};
 use crate::feature::{NEWEST, OLDEST};
-use crate::store::{ResolvedAffinity, State};
+use crate::fit::ResolvedAffinity;
+use crate::store::State;
 
 /// The requirements that a node must meet to run a task of a group.
 #[derive(Debug)]

@@ -53,5 +53,5 @@ mod tests;
 mod volumes;
 
 pub use pass::{FULL_SCAN_EVERY, RETRY_AFTER, SchedulePass, Scheduler};
-pub use plan::{PLACED_MAX, SchedulePlan, plan};
+pub use plan::{PLACED_MAX, SchedulePlan, plan, plan_by};
 pub use run::{TOPICS, run};

@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_proto::model::{Constraint, GenericResource, Node, NodeClass, NodeId, Protocol, Revision, ServiceId};
 
 use super::filter::TaskRequirements;
-use crate::policy::siblings;
-use crate::store::{NodeCapacity, NodeUsage, ResolvedAffinity, State};
+use crate::fit::ResolvedAffinity;
+use crate::siblings::siblings;
+use crate::store::{NodeCapacity, NodeUsage, State};
 
 /// Maximum number of node classes that a pass remembers. A node of any other class represents
 /// itself. The limit keeps a pass fast in a cluster where each node has a unique label.

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::platform::SharedRules;
 use skep_proto::model::{Moment, NodeId, Seed};
 
 use super::claims::ClaimSearch;
-use super::plan::{SchedulePlan, plan_with};
+use super::plan::{PassFacts, SchedulePlan, plan_with};
 use crate::store::{Change, ChangedObjects, PlacementWait, State, Transaction, WaitingGroup};
 
 /// Maximum time between two passes, even if nothing changes. If the notification about a change is
@@ -22,6 +23,7 @@ pub struct Scheduler {
     /// The reasons why tasks wait, from the last complete pass.
     reasons: Vec<(WaitingGroup, PlacementWait)>,
     claims: ClaimSearch,
+    rules: SharedRules,
     /// The nodes that the others cannot reach. They get new tasks last.
     pub(super) unreachable: BTreeSet<NodeId>,
 }
@@ -38,6 +40,12 @@ pub struct SchedulePass {
 }
 
 impl Scheduler {
+    /// Creates the scheduler of a new leader.
+    #[must_use]
+    pub fn new(rules: SharedRules) -> Self {
+        Self { rules, ..Self::default() }
+    }
+
     /// Returns whether these changes could make a new placement possible.
     #[must_use]
     pub fn needs_pass(changes: &ChangedObjects) -> bool {
@@ -53,7 +61,7 @@ impl Scheduler {
             now,
             seed,
             pause_end.is_some() || !claims.is_empty(),
-            (&self.claims.unsettled(), &self.unreachable),
+            PassFacts { rules: &*self.rules, unsettled: &self.claims.unsettled(), unreachable: &self.unreachable },
         );
         let complete = complete && claims.is_empty();
         let assign = (!placed.is_empty()).then_some(Change::Assign(placed));

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::platform::{NoPlatform, PlatformRules};
 use skep_proto::model::{Moment, NodeId, Revision, Seed, Service, ServiceId, Slot, Task};
 
 use super::addresses::AddressBudget;
@@ -60,7 +61,20 @@ impl SchedulePlan {
 /// the services that need the nodes with their volumes.
 #[must_use]
 pub fn plan(state: &State, now: Moment, seed: Seed) -> SchedulePlan {
-    plan_with(state, now, seed, false, (&BTreeSet::new(), &BTreeSet::new()))
+    plan_by(state, &NoPlatform, now, seed)
+}
+
+/// Like [`plan`], with the rules of a platform.
+#[must_use]
+pub fn plan_by(state: &State, rules: &dyn PlatformRules, now: Moment, seed: Seed) -> SchedulePlan {
+    plan_with(state, now, seed, false, PassFacts { rules, unsettled: &BTreeSet::new(), unreachable: &BTreeSet::new() })
+}
+
+/// What a pass needs beside the state.
+pub(super) struct PassFacts<'a> {
+    pub(super) rules: &'a dyn PlatformRules,
+    pub(super) unsettled: &'a BTreeSet<ClaimKey>,
+    pub(super) unreachable: &'a BTreeSet<NodeId>,
 }
 
 /// Like [`plan`]. If `awaits_claims` is set, the tasks with data stay for a later pass. So do the
@@ -70,7 +84,7 @@ pub(super) fn plan_with(
     now: Moment,
     seed: Seed,
     awaits_claims: bool,
-    (unsettled, unreachable): (&BTreeSet<ClaimKey>, &BTreeSet<NodeId>),
+    PassFacts { rules, unsettled, unreachable }: PassFacts<'_>,
 ) -> SchedulePlan {
     if state.unassigned().next().is_none() {
         return SchedulePlan { complete: true, ..SchedulePlan::default() };
@@ -78,7 +92,7 @@ pub(super) fn plan_with(
     let (nodes, addresses, preemption) = (NodeSet::new(state), AddressBudget::default(), Preemption::new(state));
     let (decided, plan) = Default::default();
     let mut pass =
-        PassBuilder { state, now, seed, nodes, addresses, preemption, unsettled, unreachable, decided, plan };
+        PassBuilder { state, rules, now, seed, nodes, addresses, preemption, unsettled, unreachable, decided, plan };
     let complete = pass.run(awaits_claims);
     SchedulePlan { complete, preempted: pass.preemption.into_changes(), ..pass.plan }
 }
@@ -104,6 +118,7 @@ fn fills_gap(state: &State, task: &Task) -> bool {
 
 struct PassBuilder<'a> {
     state: &'a State,
+    rules: &'a dyn PlatformRules,
     now: Moment,
     seed: Seed,
     nodes: NodeSet<'a>,
@@ -324,7 +339,7 @@ impl<'a> PassBuilder<'a> {
             self.wake_at(end);
             return Some(PlacementWait::NoReports);
         }
-        if let Some(end) = self.state.snapshot_wait(service, self.now).map(|wait| wait.until) {
+        if let Some(end) = self.rules.snapshot_deadline(self.state, service, self.now) {
             self.wake_at(end);
             return Some(PlacementWait::SnapshotFirst);
         }

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use crate::platform::SharedRules;
 use skep_proto::model::Moment;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -28,13 +29,13 @@ const PAUSE_FROM: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Places waiting tasks until this manager loses leadership or `stop` is cancelled.
-pub async fn run(store: Store, stop: CancellationToken) {
-    stop.run_until_cancelled(schedule(&store)).await;
+pub async fn run(store: Store, rules: SharedRules, stop: CancellationToken) {
+    stop.run_until_cancelled(schedule(&store, rules)).await;
 }
 
-async fn schedule(store: &Store) {
+async fn schedule(store: &Store, rules: SharedRules) {
     let mut subscription = store.subscribe_to(TOPICS);
-    let mut scheduler = Scheduler::default();
+    let mut scheduler = Scheduler::new(rules);
     let mut clock = PlanningClock::start();
     let mut due = Instant::now();
     info!("scheduler started");
@@ -88,7 +89,7 @@ mod tests {
 
     #[tokio::test]
     async fn scheduler_loop_assigns_waiting_tasks_to_new_nodes() {
-        let running = RunningLoop::start(0, replicated(5), run).await;
+        let running = RunningLoop::start(0, replicated(5), |store, stop| run(store, Default::default(), stop)).await;
         let tasks = (1..=5).map(|slot| pending(u128::from(slot), SERVICE, Slot::Replica(slot)));
         running.propose(tasks.map(|task| Change::CreateTask(Box::new(task))).collect()).await;
         let first = pending(1, SERVICE, Slot::Replica(1));

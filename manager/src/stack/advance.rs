@@ -16,8 +16,8 @@ use super::rollback::{mark_as_rollback, restore};
 use super::stall::stall;
 use super::steps::has_running_step;
 use crate::images::rollback::restore_names;
-use crate::policy::ReleaseGate;
 use crate::store::{Change, State};
+use crate::updates::ReleaseGate;
 
 /// The next step of a stack.
 #[derive(Debug, Default)]

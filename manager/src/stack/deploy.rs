@@ -20,12 +20,12 @@ use super::progress::stored_progress;
 use crate::data::together::choose_copies;
 use crate::images::records;
 use crate::limits::STACK_PARTS_MAX;
-use crate::policy::sleep_time;
+use crate::releases::steps::current_run;
 use crate::requests::ApiError;
 use crate::requests::login::login_change;
 use crate::requests::network::renew_tasks_for_routes;
 use crate::requests::service_progress::check_external_volumes;
-use crate::requests::steps::current_run;
+use crate::sleep::sleep_time;
 use crate::store::{Change, State};
 
 pub use skep_api::validate::service_problem;

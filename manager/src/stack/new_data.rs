@@ -12,8 +12,8 @@ use skep_proto::pb;
 use super::draft::StackDraft;
 use super::progress::stored_progress;
 use crate::data::overlap::holds_state;
-use crate::policy::all_dependencies;
-use crate::requests::steps::step_names;
+use crate::releases::all_dependencies;
+use crate::releases::steps::step_names;
 use crate::store::{DataClaim, State};
 
 /// The steps that run again, each with the services whose data is new.

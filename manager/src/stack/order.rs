@@ -10,7 +10,7 @@ use skep_proto::model::{PortConfig, RunState, Service, ServiceId, ServiceSpec, U
 use skep_proto::pb::{self, DependencyCondition, StackAction, StackOrigin};
 
 use super::draft::{StackDraft, Stage};
-use crate::requests::steps::{current_run, step_names};
+use crate::releases::steps::{current_run, step_names};
 use crate::store::Change;
 
 /// The direct dependencies of each service.

@@ -12,8 +12,8 @@ use skep_proto::verdict::stack::verdict;
 
 use super::draft::{keep_scaled_replicas, services_of};
 use super::revision::recorded_spec;
-use crate::policy::siblings;
 use crate::requests::service_progress::service_progress;
+use crate::siblings::siblings;
 use crate::store::{LeaderState, State};
 
 /// After a stack check, the manager pauses for the check's duration multiplied by this factor. The

@@ -13,8 +13,8 @@ use super::draft::{StackDraft, StackTransaction};
 use super::steps::FIRST_RETRIES;
 use crate::backups::RestoredSwarm;
 use crate::data::stop_task;
-use crate::policy::all_dependencies;
-use crate::requests::steps::{current_run, graph_of, missed_steps};
+use crate::releases::all_dependencies;
+use crate::releases::steps::{current_run, graph_of, missed_steps};
 use crate::store::{Change, State};
 
 /// The plan to run some steps again.

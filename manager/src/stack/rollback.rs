@@ -10,10 +10,10 @@ use super::objects::used_by;
 use super::revision::without_counters;
 use crate::data::review::{SpecChange, SpecOrigin};
 use crate::images::records::lost_image;
+use crate::releases::steps::{current_run, step_names};
 use crate::requests::ApiError;
 use crate::requests::confine::stack_mark;
 use crate::requests::rollout::{RolloutError, differs_only_by_force};
-use crate::requests::steps::{current_run, step_names};
 use crate::store::{Change, State, put_login};
 
 /// Plans a rollback that a user has requested.

@@ -6,7 +6,7 @@ use skep_proto::model::{ObjectId, ObjectKind, Service, ServiceSpec};
 use skep_proto::pb::{self, StackAction};
 
 use super::draft::StackDraft;
-use crate::requests::routes::lost_rules;
+use crate::routes::rules::lost_rules;
 use crate::store::{Change, check_route_overlap};
 
 /// Returns the route that the labels of a service ask of Traefik.

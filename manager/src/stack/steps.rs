@@ -15,7 +15,7 @@ use skep_proto::pb;
 
 use super::draft::StackDraft;
 use super::progress::stored_progress;
-use crate::requests::steps::{current_run, step_names};
+use crate::releases::steps::{current_run, step_names};
 use crate::store::State;
 
 /// Label on a pre-start job that holds a hash of its service's task spec. When that spec changes,

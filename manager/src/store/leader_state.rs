@@ -54,17 +54,10 @@ impl LeaderState {
         self.statuses.get(&task.id).filter(|status| status.state > task.status.state).unwrap_or(&task.status)
     }
 
-    /// Returns the reason why the scheduler has not placed this task yet.
+    /// Returns the scheduler's reason for the waiting tasks of a group.
     #[must_use]
-    pub fn waiting(&self, state: &State, task: &Task) -> Option<&str> {
-        self.placement_wait(state, task).map(PlacementWait::text)
-    }
-
-    /// Like [`Self::waiting`], for a decision.
-    pub(crate) fn placement_wait(&self, state: &State, task: &Task) -> Option<&PlacementWait> {
-        let reason = |node| self.waiting.get(&(task.service, task.spec_version, node));
-        let node = task.node.or_else(|| Some(state.volume_binding(state.service(task.service)?, task)?.node));
-        node.and_then(|node| reason(Some(node))).or_else(|| reason(None))
+    pub fn wait_of(&self, group: &WaitingGroup) -> Option<&PlacementWait> {
+        self.waiting.get(group)
     }
 
     /// Returns by how many milliseconds the node's clock is ahead of this manager's clock. A

@@ -95,8 +95,13 @@ impl State {
 
     /// Makes this the state of another swarm, with the id and the keys of `fresh`. Neither swarm accepts
     /// the nodes or the epochs of the other. Removes the services that would write to the files of the
-    /// original, or use the network of their node, and returns their names.
-    pub(crate) fn separate(&mut self, fresh: Cluster, now: Moment) -> Result<Vec<String>, Refusal> {
+    /// original, as `writes_shared` says, or use the network of their node. Returns their names.
+    pub(crate) fn separate(
+        &mut self,
+        fresh: Cluster,
+        writes_shared: impl Fn(&Self, &Service) -> bool,
+        now: Moment,
+    ) -> Result<Vec<String>, Refusal> {
         let old = self.cluster().ok_or(Refusal::Cluster("it does not exist yet"))?;
         let Cluster { meta, lock, epoch, feature_level, edge, .. } = Cluster::clone(old);
         self.set_cluster(Some(Arc::new(Cluster { meta, lock, epoch, feature_level, edge, ..fresh })));
@@ -117,7 +122,7 @@ impl State {
         self.switch_notify_off();
         self.pause_followers();
         let is_on_host = |it: &Service| it.spec.task.networks.iter().any(|attached| attached.network == "host");
-        let writers = self.services().filter(|it| !it.removing && (self.writes_shared_storage(it) || is_on_host(it)));
+        let writers = self.services().filter(|it| !it.removing && (writes_shared(self, it) || is_on_host(it)));
         let remove = |it: &Service| Change::RemoveService { service: it.id, if_version: it.meta.version };
         let (names, changes): (Vec<_>, Vec<_>) = writers.map(|it| (it.spec.name.to_string(), remove(it))).unzip();
         for result in self.apply(self.index + 1, vec![Transaction { changes, at: now }], &mut ChangedObjects::default())
@@ -125,14 +130,5 @@ impl State {
             result?;
         }
         Ok(names)
-    }
-
-    fn writes_shared_storage(&self, service: &Service) -> bool {
-        let is_on_server = |mount: &Mount| match &mount.kind {
-            MountKind::Volume(options) => options.driver_options.get("type").is_some_and(|it| is_shared_filesystem(it)),
-            _ => false,
-        };
-        service.spec.task.container.mounts.iter().any(|mount| !mount.read_only && is_on_server(mount))
-            || self.claims.of_service(&service.spec.name.folded()).any(|it| it.is_shared && self.claimant(it).is_some())
     }
 }

@@ -1,8 +1,6 @@
 //! Defines [`Store`], the handle that can propose changes. It contains a [`StoreView`] (`view.rs`),
 //! which reads the state and watches objects. `review.rs` has the handle of a user's call.
 
-mod backups;
-pub(super) mod edges;
 mod epochs;
 mod level;
 pub(super) mod one_offs;
@@ -11,7 +9,6 @@ mod recent_changes;
 mod restarts;
 mod review;
 mod snapshot;
-pub(super) mod stack_uses;
 pub mod testing;
 mod trust_mismatch;
 pub(super) mod turns;
@@ -27,7 +24,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use skep_common::web::WebClient;
 use skep_proto::model::{ClusterEpoch, FeatureLevel, Moment, NodeId, ServiceId, TaskId, TaskStatus};
 
 use super::apply::Effects;
@@ -39,7 +35,6 @@ use super::leader_state::{LeaderState, NodeCredentials, RotationProgress, Waitin
 use super::retired::RetiredReason;
 use super::state::State;
 use crate::feature;
-pub use backups::TargetAccess;
 pub use epochs::EpochClaim;
 pub(crate) use publish::update_pause;
 use publish::{Subscribers, WatchRegistry};
@@ -106,7 +101,6 @@ struct Inner {
     newest_level: FeatureLevel,
     state: RwLock<State>,
     leader_state: RwLock<LeaderState>,
-    backups: backups::BackupLink,
     restarts: Mutex<restarts::RestartCounts>,
     proposals: mpsc::Sender<Proposal>,
     /// Whether this manager is the leader of a single-manager cluster. If so, no other manager can
@@ -118,7 +112,6 @@ struct Inner {
     /// Whether this node's agent has a session with a leader that this manager does not hear.
     is_cut_off: AtomicBool,
     subscribers: Arc<Subscribers>,
-    edges: edges::EdgeBoard,
     turns: turns::TurnQueue,
     change_log: watch::Sender<ChangeLog>,
     services: Arc<WatchRegistry<ServiceId>>,
@@ -131,7 +124,8 @@ struct Inner {
     unproven_epoch: watch::Sender<Option<(ClusterEpoch, Vec<String>)>>,
     /// The reason why this manager has retired (stopped permanently), or `None` if it is active.
     retired: watch::Sender<Option<RetiredReason>>,
-    web: watch::Sender<Option<Arc<dyn WebClient>>>,
+    /// See [`StoreView::attached`].
+    attached: std::sync::OnceLock<Box<dyn std::any::Any + Send + Sync>>,
 }
 
 impl Store {
@@ -150,14 +144,12 @@ impl Store {
             newest_level,
             state: RwLock::default(),
             leader_state: RwLock::default(),
-            backups: backups::BackupLink::default(),
             restarts: Mutex::default(),
             proposals,
             is_sole: AtomicBool::default(),
             trust_mismatch: Mutex::default(),
             is_cut_off: AtomicBool::default(),
             subscribers: Arc::default(),
-            edges: edges::EdgeBoard::default(),
             turns: turns::TurnQueue::default(),
             change_log: watch::Sender::default(),
             services: Arc::default(),
@@ -166,7 +158,7 @@ impl Store {
             rotation: watch::Sender::default(),
             unproven_epoch: watch::Sender::default(),
             retired: watch::Sender::default(),
-            web: watch::Sender::default(),
+            attached: Default::default(),
         };
         (Self { view: StoreView { inner: Arc::new(inner), term: None }, reviewer: None }, receiver)
     }
@@ -189,11 +181,6 @@ impl Store {
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.inner, &other.inner)
-    }
-
-    /// Gives the components of this manager their way to other servers.
-    pub fn set_web(&self, web: Arc<dyn WebClient>) {
-        self.inner.web.send_replace(Some(web));
     }
 
     /// Records whether this node's agent has a session with a leader that this manager does not hear.

@@ -93,6 +93,14 @@ pub struct State {
 }
 
 impl State {
+    /// Returns the services that have a hard anti-affinity to this one.
+    pub fn services_that_avoid(&self, service: &Service) -> impl Iterator<Item = &Service> + use<'_> {
+        // Most swarms have no such rule, and need no copy of the name.
+        let name = if self.avoided.is_empty() { String::new() } else { service.spec.name.folded() };
+        let avoiding = self.avoided.range((name.clone(), ServiceId::new(0))..=(name, ServiceId::new(u128::MAX)));
+        avoiding.filter_map(|(_, id)| self.service(*id)).map(AsRef::as_ref)
+    }
+
     /// Returns the Raft index of the last applied entry.
     #[must_use]
     pub fn index(&self) -> u64 {

@@ -40,5 +40,5 @@ pub(crate) use service::VolumeAgentService;
 pub use service::VolumeService;
 pub use start::start;
 
-pub use crate::policy::volume_orders;
+pub use crate::answers::volume_orders;
 pub(crate) use crate::requests::{Handover, HandoverJudge, check_room};

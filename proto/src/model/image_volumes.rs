@@ -94,7 +94,9 @@ impl pb::ServiceSpec {
                 self.cache_advice(&path)
             )
         };
-        let is_open = |path: &String| path != "/" && !targets.contains(path) && !self.settings().is_cache(path);
+        let is_open = |path: &String| {
+            path != "/" && !targets.contains(path) && !super::settings::ServiceSettings::of(&self.labels).is_cache(path)
+        };
         paths.filter(is_open).take(WARNINGS_MAX).map(warning).collect()
     }
 

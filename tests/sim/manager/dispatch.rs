@@ -61,7 +61,13 @@ impl SimSession {
         let watch = store.watch_node(node);
         Self {
             node,
-            queue: SessionQueue::new(node, handle.session, &dispatcher.settings, &store.read()),
+            queue: SessionQueue::new(
+                node,
+                handle.session,
+                &dispatcher.settings,
+                skep_manager::stored_rules(),
+                &store.read(),
+            ),
             needed_peers: None,
             watch,
             commits: handle.commits(),

@@ -114,7 +114,7 @@ impl Term {
                 proposed: None,
             },
             scheduler: SchedulerState {
-                scheduler: scheduler::Scheduler::default(),
+                scheduler: scheduler::Scheduler::new(skep_manager::stored_rules()),
                 subscription: store.subscribe_to(scheduler::TOPICS),
                 due: 0,
                 proposed: None,

@@ -33,7 +33,7 @@ impl AccessService {
     ) -> Result<Replies<pb::TunnelTarget>, Status> {
         let permit = self.take_permit()?;
         let service = self.store.read().service_by_name(&request.service).map(|service| service.id);
-        let awake = self.store.wake_stack_of(service).await;
+        let awake = self.waker.wake(service).await;
         let one_off = self.plan_one_off(&request, user)?;
         let entry = self.store.add_one_off(one_off.clone());
         let (node, order) = (one_off.node, order(&one_off, request));

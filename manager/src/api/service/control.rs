@@ -17,7 +17,8 @@ use crate::api::{ApiError, defaults, lookup};
 use crate::caller::{Caller, ForwardedBy};
 use crate::group::{Group, Reachability};
 use crate::limits::BACKUPS_MAX;
-use crate::store::{CallStore, Change, LeaderState, ProposeError, Refusal, StackUse, State, StoreView, Transaction};
+use crate::sleep::StackUse;
+use crate::store::{CallStore, Change, LeaderState, ProposeError, Refusal, State, StoreView, Transaction};
 use crate::sys;
 
 /// Maximum number of attempts to write a change. A write is retried only after a version conflict

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::releases::checked_rollback;
 use skep_common::name::has_prefix;
 use skep_proto::convert::{ConvertError, required};
 use skep_proto::model::{Moment, NodeId, RunCause, Service, ServiceId, ServiceSpec, Slot};
@@ -237,11 +238,10 @@ pub(super) async fn rollback(
 async fn restore_spec(store: &CallStore, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
     let to = (request.to_spec_version != 0).then_some(request.to_spec_version);
     if request.version == 0 {
-        return change_rollout(store, &request.r#ref, |state, service| rollout::checked_rollback(state, service, to))
-            .await;
+        return change_rollout(store, &request.r#ref, |state, service| checked_rollback(state, service, to)).await;
     }
     let service = Service::clone(lookup::service(&store.read(), &request.r#ref)?);
-    let mut change = rollout::checked_rollback(&store.read(), &service, to)?;
+    let mut change = checked_rollback(&store.read(), &service, to)?;
     let warnings = data::admit_rollback(&store.read(), &service, &change)?;
     if let Change::RollbackService { if_version, .. } = &mut change {
         *if_version = request.version;
@@ -356,7 +356,7 @@ pub(super) async fn rebind_data(
 
 fn entry(
     state: &State,
-    (leader_state, traffic): (&LeaderState, &crate::policy::TrafficHistory),
+    (leader_state, traffic): (&LeaderState, &crate::releases::TrafficHistory),
     id: ServiceId,
 ) -> Option<pb::ServiceEntry> {
     let service = state.service(id)?;

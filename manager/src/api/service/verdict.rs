@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::api::late_verdict::{service_change, service_verdict, stack_change};
 use crate::api::service_progress::{follows_failure, service_progress, watch_restarts};
-use crate::policy::release_version;
+use crate::releases::release_version;
 use crate::routes::RouteListing;
 use crate::stack::progress::{failure, newest_verdict, stack_progress};
 use crate::store::{Change, Exemption, Release, State, StoreView, Transaction};

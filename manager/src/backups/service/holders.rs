@@ -9,9 +9,9 @@ use skep_proto::pb::backup_holders_server::BackupHolders;
 use tonic::{Request, Response, Status};
 
 use super::{RpcResult, write};
+use crate::answers::transfer_address;
 use crate::backups::{SnapshotError, holders};
 use crate::net::NodeLinks;
-use crate::policy::transfer_address;
 use crate::store::{State, Store};
 
 /// A request fails if the holder has not taken it after this time. The client repeats it.

@@ -2,6 +2,7 @@
 
 mod calls;
 mod holders;
+pub(super) mod link;
 mod nodes;
 mod reads;
 mod recovery;
@@ -17,8 +18,8 @@ pub(crate) use self::holders::HolderService;
 pub(crate) use self::nodes::BackupAgentService;
 pub(crate) use self::removal::snapshot_before_removal;
 use super::SnapshotError;
+use super::TargetAccess;
 use crate::net::NodeLinks;
-use crate::store::run::TargetAccess;
 use crate::store::{Change, State, Store, StoreView};
 
 type RpcResult<T> = Result<Response<T>, Status>;

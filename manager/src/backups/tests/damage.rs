@@ -1,8 +1,8 @@
 //! Tests the damage that restores meet.
 
 use super::*;
+use crate::answers::job_for_node;
 use crate::backups::damage::after_report;
-use crate::policy::job_for_node;
 
 /// Returns a running restore of both volumes.
 fn restoring() -> (World, pb::BackupJob) {

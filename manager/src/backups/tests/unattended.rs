@@ -154,7 +154,7 @@ fn no_restore_of_a_stack_installs_before_all_copies_are_whole() {
     let mut shop = Shop::due();
     shop.start(|_| {}).unwrap();
     let [first, second] = shop.restores().try_into().unwrap();
-    assert!(!crate::policy::job_for_node(&shop.world.state, &first).volumes[0].accepts_loss);
+    assert!(!crate::answers::job_for_node(&shop.world.state, &first).volumes[0].accepts_loss);
     finish(&mut shop.world, first);
     assert!(shop.restores().iter().all(|it| it.phase() < pb::BackupJobPhase::Installing));
     let notes = recovery_notes::of_jobs(&shop.world.state, |_| 0, shop.world.now);

@@ -218,7 +218,7 @@ fn deploy_migration(world: &mut World, condition: pb::DependencyCondition) -> Se
 
 fn can_start(world: &mut World, job: ServiceId) -> bool {
     let seed = world.seed();
-    let placed = scheduler::plan(&world.state, world.now, seed).placed;
+    let placed = scheduler::plan_by(&world.state, &*crate::answers::stored_rules(), world.now, seed).placed;
     placed.iter().any(|it| world.state.task(it.task).unwrap().service == job)
 }
 

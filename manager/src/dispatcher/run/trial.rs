@@ -58,7 +58,7 @@ fn acknowledged_reports_survive_any_interruption_of_the_dispatcher() {
     let agent = Arc::new(Mutex::new(None::<TrialAgent>));
     let (begun, acting, asked) = (Arc::clone(&agent), Arc::clone(&agent), agent);
     let start = move |bed: &TestBed| {
-        let dispatcher = Dispatcher::new(bed.store.clone(), OWN, watch::channel(Some(OWN)).1);
+        let dispatcher = Dispatcher::new(bed.store.clone(), Default::default(), OWN, watch::channel(Some(OWN)).1);
         let task = bed.store.read().tasks().next().unwrap().id;
         *begun.lock() = Some(TrialAgent { dispatcher: dispatcher.clone(), session: None, task });
         let (serving, stop) = (dispatcher.in_term(*bed.leadership().borrow()), bed.stop());

@@ -91,8 +91,13 @@ impl OpenSession {
         let store = &stream.dispatcher.store;
         // Start to watch before the first read of the state, so that no change is missed.
         let (mut channels, watch) = (stream.channels.clone(), store.watch_node(stream.node));
-        let mut queue =
-            SessionQueue::new(stream.node, handle.session, &channels.settings.borrow_and_update(), &store.read());
+        let mut queue = SessionQueue::new(
+            stream.node,
+            handle.session,
+            &channels.settings.borrow_and_update(),
+            stream.dispatcher.rules.clone(),
+            &store.read(),
+        );
         queue.continue_from(earlier);
         queue.set_described_level(hello.level);
         if let Some(credentials) = hello.credentials {

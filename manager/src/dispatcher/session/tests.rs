@@ -21,7 +21,8 @@ fn report(seq: u64, task: TaskId, state: TaskState) -> pb::AgentMessage {
 
 /// Opens the session of a node, and takes its `Welcome` message.
 fn open(world: &World, node: NodeId) -> SessionQueue {
-    let mut session = SessionQueue::new(node, SessionId::new(1), &SessionSettings::default(), &world.state);
+    let mut session =
+        SessionQueue::new(node, SessionId::new(1), &SessionSettings::default(), Default::default(), &world.state);
     assert_matches!(sent(&mut session)[..], [pb::ManagerMessage { message: Some(ToAgent::Welcome(_)) }]);
     session
 }

@@ -1,5 +1,6 @@
 //! Warns about placement rules that probably do not work as the user expects.
 
+use crate::data::warnings::data_warnings;
 use skep_proto::model::settings::TimeSetting;
 use skep_proto::model::stack::SLEEP_LABEL;
 use skep_proto::model::{Node, Service, ServiceSpec};
@@ -94,4 +95,21 @@ fn no_node_warning(state: &State, spec: &ServiceSpec) -> Option<String> {
         nodes => format!("none of the {nodes} nodes that take tasks satisfies its {rules}"),
     };
     Some(format!("no task of global service {name} runs anywhere: {why}; see `skep node ls`"))
+}
+
+/// Returns the warnings about the spec and the data of an existing service.
+#[must_use]
+pub fn service_warnings(state: &State, service: &Service) -> Vec<String> {
+    let spec = &service.spec;
+    let unknown = spec.task.placement.affinities.iter().filter(|rule| state.service_by_name(&rule.service).is_none());
+    let unknown = unknown.map(|rule| {
+        let kind = if rule.is_anti { "anti-affinity" } else { "affinity" };
+        format!(
+            "service {} has an {kind} to {}, but no service has this name; see `skep service ls`",
+            spec.name, rule.service
+        )
+    });
+    let data = data_warnings(state, (service.id, spec), &[]);
+    let unknown = unknown.chain(confinement_warning(state, service));
+    spec_warnings(state, spec).chain(data).chain(unknown).chain(affinity_warning(state, service)).collect()
 }

@@ -8,8 +8,8 @@ use skep_proto::pb;
 use super::check::{CheckState, Demand, Excuse, RouteCheck, RouteId};
 use super::scope::ReleaseScope;
 use super::trial::TrialOrders;
-use crate::policy::TrialStage;
 use crate::routes::probes::{ProbedRoute, is_answer};
+use crate::updates::TrialStage;
 
 #[derive(Default)]
 pub(super) struct Baseline {

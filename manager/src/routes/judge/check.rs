@@ -6,8 +6,8 @@ use skep_proto::model::{Moment, NodeId, ServiceId};
 use skep_proto::pb;
 
 use super::statistic::PATIENCE;
-use crate::policy::TrialStage;
 use crate::routes::probes::{ProbedRoute, is_answer, is_misdirected};
+use crate::updates::TrialStage;
 
 /// A route fails only after so many probes.
 const PROBES_MIN: usize = 3;

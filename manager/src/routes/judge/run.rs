@@ -15,7 +15,7 @@ use super::check::{CheckKey, ProbeOrder};
 use super::scope::ReleaseScope;
 use super::trial::{ReleaseTrial, TrialOrders};
 use super::visits::{LogOrder, by_last_visit};
-use crate::policy::Findings;
+use crate::releases::Findings;
 use crate::routes::run::watch::{known_broken, record_broken};
 use crate::store::{Change, Release, Store, Topics, Transaction};
 use crate::sys;

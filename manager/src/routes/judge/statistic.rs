@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use skep_proto::model::Moment;
 
-use crate::policy::{RequestCounts, fisher};
+use crate::releases::{RequestCounts, fisher};
 
 /// Fewer failures fail no release.
 const FAILURES_MIN: u64 = 3;

@@ -22,9 +22,10 @@ use super::statistic::{DOUBT_TIME_MAX, PATIENCE};
 use super::trial::{ReleaseTrial, TrialOrders};
 use super::visits::by_last_visit;
 use crate::fixture::{World, node_id, replicated};
-use crate::policy::TrialStage::{After, Before, Beside};
-use crate::policy::{Finding, TrialStage, TrialWait};
+use crate::releases::{Finding, TrialWait};
 use crate::store::{Change, Release};
+use crate::updates::TrialStage;
+use crate::updates::TrialStage::{After, Before, Beside};
 
 const TICK: Duration = Duration::from_millis(250);
 

@@ -12,7 +12,7 @@ use skep_proto::pb;
 use super::scope::{ReleaseScope, Side};
 use super::starts::{START_TIME_MAX, TaskStarts};
 use super::statistic::{Answer, PATIENCE, RouteRequests};
-use crate::policy::{path_key, release_version};
+use crate::releases::{path_key, release_version};
 
 /// An edge may send requests to a new task so long before the leader learns that the task is ready.
 const REPORT_DELAY_MAX: Duration = Duration::from_secs(2);

@@ -18,7 +18,8 @@ use tonic::{Request, Response, Status, Streaming};
 use super::RouteService;
 use crate::limits::{EDGE_FAULT_BYTES_MAX, EDGE_FAULTS_MAX};
 use crate::requests::ApiError;
-use crate::store::{OpenQuestion, ProposeError, RouteTable, UpdateTurn};
+use crate::routes::{OpenQuestion, RouteTable};
+use crate::store::{ProposeError, UpdateTurn};
 
 /// Once a page has this size, further items go into the next one.
 const PAGE_BYTES: usize = 256 << 10;

@@ -10,7 +10,7 @@ use skep_proto::model::{Moment, ObjectKind, RunState, Seed, Service, UpdateState
 use skep_proto::pb::{self, BackupJobKind, DependencyCondition};
 
 use crate::data::stop_task;
-use crate::policy::sleep_time;
+use crate::sleep::sleep_time;
 use crate::stack::draft::StackDraft;
 use crate::stack::order::{changing_dependencies, edges_of};
 use crate::stack::progress::stored_progress;

@@ -61,7 +61,7 @@ pub(in crate::stack) async fn run(store: &Store) {
             drop(timeout(wait, subscription.changed()).await);
         };
         let checks_all = tokio::select! {
-            () = store.edges().uses.changed.notified() => false,
+            () = store.stack_uses().changed.notified() => false,
             () = changed, if questions.is_empty() => true,
             Some((asked_at, answers)) = questions.next() => {
                 own.receive(asked_at, answers);
@@ -117,7 +117,7 @@ impl SleepLoop<'_> {
 
     /// Takes the next step of the used stacks, or of all. Returns whether the edges must be asked.
     async fn run_round(&mut self, checks_all: bool) -> Result<bool, ProposeError> {
-        let uses = &self.store.edges().uses;
+        let uses = self.store.stack_uses();
         let mut used = uses.take_recent();
         used.append(&mut self.unserved);
         let (now, begun) = (self.now(), sys::thread_time());

@@ -3,7 +3,7 @@
 use skep_proto::pb::DependencyCondition::{self, Completed, Healthy, Started};
 
 use super::*;
-use crate::requests::rollout::checked_rollback;
+use crate::releases::checked_rollback;
 
 pub(super) fn after(mut service: pb::StackService, other: &str, condition: DependencyCondition) -> pb::StackService {
     service.dependencies.push(pb::Dependency { service: other.into(), condition: condition.into(), optional: false });
@@ -235,7 +235,7 @@ fn no_rollback_leads_into_a_release_that_has_failed() {
 fn report_slow_database(world: &mut World) {
     let overdue = [world.named("db").id].into();
     let seed = world.seed();
-    let stack = ("shop", &crate::policy::ReleaseGate::Open);
+    let stack = ("shop", &crate::updates::ReleaseGate::Open);
     world.apply(crate::stack::advance::advance_through(&world.state, stack, &overdue, world.now, seed).changes);
     world.run_stack(10);
 }

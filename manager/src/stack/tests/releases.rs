@@ -8,11 +8,12 @@ use skep_proto::verdict::Verdict;
 use skep_proto::verdict::stack::verdict;
 
 use super::*;
-use crate::policy::{Finding, Findings, Trial, TrialStage, TrialWait};
+use crate::releases::{Finding, Findings, Trial, TrialWait};
 use crate::routes::table::items;
 use crate::stack::advance::advance_through;
 use crate::stack::progress::stack_progress;
 use crate::store::Release;
+use crate::updates::TrialStage;
 
 fn site(image: &str, routes: &str) -> pb::StackService {
     edited(service("web", image), |spec| {
@@ -55,8 +56,8 @@ impl World {
                 let seed = self.seed();
                 let found = findings(self);
                 let led_since = self.led_since;
-                let leader =
-                    orchestrator::LeaderMemory { led_since, node_arrived_at: led_since, findings: Some(&found) };
+                let rules = crate::answers::judged_rules(&self.state, &Default::default(), found.clone()).rules;
+                let leader = orchestrator::LeaderMemory { led_since, node_arrived_at: led_since, rules: &*rules };
                 let plan = orchestrator::plan_as_leader(&self.state, id, self.now, leader, seed);
                 self.commit(&plan.transactions);
             }

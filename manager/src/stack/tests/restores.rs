@@ -10,7 +10,7 @@ use super::*;
 use crate::backups::RestoredSwarm;
 use crate::data::DataView;
 use crate::fixture::node_id;
-use crate::requests::steps::later_steps;
+use crate::releases::steps::later_steps;
 use crate::stack::restored_data::{StepRepetition, repeat};
 use crate::store::DataClaim;
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::images::records;
-use crate::requests::rollout::checked_rollback;
+use crate::releases::checked_rollback;
 
 #[test]
 fn rollback_restores_the_number_of_replicas_that_the_autoscaler_had_chosen() {

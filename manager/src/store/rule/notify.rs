@@ -90,7 +90,7 @@ mod tests {
         let mut copy = builder.finish(9);
         assert_eq!(copy.notify().url, URL);
         let fresh = Cluster::clone(copy.cluster().unwrap());
-        copy.separate(fresh, Moment(1)).unwrap();
+        copy.separate(fresh, |_, _| false, Moment(1)).unwrap();
         assert_eq!(copy.notify().url, "");
     }
 }

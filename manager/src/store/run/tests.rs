@@ -108,11 +108,10 @@ fn service_watcher_is_notified_when_the_waiting_reason_changes() {
         store.set_waiting_reasons(waiting);
         assert_eq!(watch.changed().now_or_never().is_some(), wakes);
     }
-    let task = crate::fixture::pending(1, service_id(1), skep_proto::model::Slot::Replica(1));
-    let state = store.read();
-    assert_eq!(store.leader_state().waiting(&state, &task), None);
+    let group = (service_id(1), 1, None);
+    assert_eq!(store.leader_state().wait_of(&group), None);
     store.set_waiting_reasons(why("no node"));
-    assert_eq!(store.leader_state().waiting(&state, &task), Some("no node"));
+    assert_eq!(store.leader_state().wait_of(&group).map(crate::store::PlacementWait::text), Some("no node"));
 }
 
 #[tokio::test]

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use skep_common::web::WebClient;
 use skep_proto::model::{NodeId, ServiceId};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -44,17 +43,13 @@ impl StoreView {
         ReadGuard::new(&self.inner.leader_state)
     }
 
-    /// Waits until the daemon has called [`super::Store::set_web`], and returns that client.
-    pub async fn web(&self) -> Arc<dyn WebClient> {
-        let mut changes = self.inner.web.subscribe();
-        loop {
-            let web = changes.borrow_and_update().clone();
-            match web {
-                Some(web) => return web,
-                // The store holds the sender, so the wait cannot fail.
-                None => changes.changed().await.unwrap_or_default(),
-            }
-        }
+    /// Returns the one value that the crates above keep for the life of this store. The first call creates it.
+    ///
+    /// # Panics
+    /// If an earlier call has named another type.
+    pub fn attached<T: Default + Send + Sync + 'static>(&self) -> &T {
+        let value = self.inner.attached.get_or_init(|| Box::new(T::default()));
+        value.downcast_ref().expect("only the platform attaches a value to the store")
     }
 
     /// Returns the node that has made a call.

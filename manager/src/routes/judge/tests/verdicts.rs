@@ -8,7 +8,7 @@ use super::site::{ModelSite, NEW, OLD, SiteShape};
 use super::verdict_table::TABLE;
 use super::{Shop, start_task};
 use crate::fixture::node_id;
-use crate::policy::Finding;
+use crate::releases::Finding;
 use crate::routes::judge::scope::ReleaseScope;
 use crate::routes::judge::trial::TrialOrders;
 use crate::store::Release;

@@ -12,8 +12,8 @@ use skep_proto::pb::{self, BackupJobPhase};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::{Store, StoreView};
-use crate::store::State;
+use crate::client::PlatformMemory;
+use crate::store::{State, StoreView};
 
 /// A job fails if its node does not report for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -91,15 +91,13 @@ impl BackupLink {
     }
 }
 
-impl Store {
+impl StoreView {
     /// Gives this manager its way to the backup targets.
     pub fn set_target_access(&self, access: Arc<dyn TargetAccess>) {
-        *self.inner.backups.access.lock() = Some(access);
+        *self.backup_link().access.lock() = Some(access);
     }
-}
 
-impl StoreView {
     pub(crate) fn backup_link(&self) -> &BackupLink {
-        &self.inner.backups
+        &PlatformMemory::of(self).backups
     }
 }

@@ -9,7 +9,7 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Moment, Service};
 use skep_proto::pb::{self, DependencyCondition, SnapshotCause, StackState};
 
-use super::all_dependencies;
+use crate::releases::all_dependencies;
 use crate::store::State;
 
 /// A restore waits this long for its safety snapshot, and then goes on without it. A job does so if the snapshot

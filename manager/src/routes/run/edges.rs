@@ -5,7 +5,10 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use crate::answers::judged_rules;
+use crate::platform::RulesChange;
 use futures_util::future::join_all;
+use futures_util::{Stream, stream};
 use parking_lot::Mutex;
 use skep_proto::model::digest::item_digest;
 use skep_proto::model::{NodeId, NodeState, ServiceId};
@@ -13,10 +16,10 @@ use skep_proto::pb;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::StoreView;
-use super::stack_uses::StackUses;
-use crate::policy::{Findings, TrafficHistory};
+use crate::client::PlatformMemory;
+use crate::releases::{Findings, TrafficHistory};
 use crate::store::Release;
+use crate::store::StoreView;
 
 /// A node that has not answered a question after this time is left out. A probe gets its own limit too.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
@@ -79,14 +82,26 @@ pub(crate) struct EdgeBoard {
     pub(crate) findings: watch::Sender<Findings>,
     /// The same for waiting commands. A report stays for a while after its release.
     pub(crate) releases: watch::Sender<BTreeMap<Release, pb::ReleaseReport>>,
-    /// The requests and commands that wake stacks, or keep them awake.
-    pub(crate) uses: StackUses,
+}
+
+/// Returns the rules for the orchestrator at once, and again after each new finding.
+pub fn rule_changes(store: StoreView) -> impl Stream<Item = RulesChange> + Send {
+    let findings = store.edges().findings.subscribe();
+    let start = (store, findings, None::<Findings>);
+    stream::unfold(start, |(store, mut findings, known)| async move {
+        if known.is_some() {
+            findings.changed().await.ok()?;
+        }
+        let newest = findings.borrow_and_update().clone();
+        let change = judged_rules(&store.read(), &known.unwrap_or_default(), newest.clone());
+        Some((change, (store, findings, Some(newest))))
+    })
 }
 
 impl StoreView {
     /// Returns the route table and the reports of the edges.
     pub(crate) fn edges(&self) -> &EdgeBoard {
-        &self.inner.edges
+        &PlatformMemory::of(self).edges
     }
 
     /// Returns whether a node that is not down has no stream to this leader.

@@ -6,12 +6,12 @@ use std::sync::LazyLock;
 
 use skep_proto::model::confine::{CONFINE_LABEL, FULL};
 use skep_proto::model::{
-    Availability, Constraint, Node, NodeId, NodeRole, Placement, Revision, Service, ServiceId, Slot, Task, TaskSpec,
+    Availability, Constraint, DesiredState, Node, NodeId, NodeRole, NodeState, Placement, Revision, Service, ServiceId,
+    Slot, Task, TaskSpec,
 };
 
-use super::SMALL_SWARM_MAX;
-use super::state::State;
 use crate::data::DataView;
+use crate::store::{SMALL_SWARM_MAX, State};
 
 /// An affinity, together with the id of the service that the affinity refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,16 +38,12 @@ impl State {
             is_soft: rule.is_soft,
         });
         let mut all: Vec<ResolvedAffinity<'a>> = own.collect();
-        if !self.avoided.is_empty() {
-            let name = service.spec.name.folded();
-            let avoiding = self.avoided.range((name.clone(), ServiceId::new(0))..=(name, ServiceId::new(u128::MAX)));
-            all.extend(avoiding.filter_map(|(_, id)| self.service(*id)).map(|other| ResolvedAffinity {
-                name: other.spec.name.as_str(),
-                service: Some(other.id),
-                is_anti: true,
-                is_soft: false,
-            }));
-        }
+        all.extend(self.services_that_avoid(service).map(|other| ResolvedAffinity {
+            name: other.spec.name.as_str(),
+            service: Some(other.id),
+            is_anti: true,
+            is_soft: false,
+        }));
         all
     }
 
@@ -130,5 +126,19 @@ impl State {
             free.checked_div(need.count).unwrap_or(u64::MAX)
         });
         rooms.min().unwrap_or(u64::MAX)
+    }
+
+    /// Returns whether a replica could not start again, because its nodes are down, paused or drained.
+    pub(crate) fn is_stranded(&self, service: &Service) -> bool {
+        let is_open =
+            |node: &Node| node.spec.availability == Availability::Active && node.status.state != NodeState::Down;
+        let has_place = || self.nodes().any(|node| is_open(node) && service.spec.task.placement.allows(node));
+        let last = self.slots(service.id).filter_map(|(_, tasks)| tasks.last().copied());
+        let mut newest = last.filter(|task| task.desired != DesiredState::Remove || task.holds_resources());
+        !service.spec.mode.is_global()
+            && newest.any(|task| match self.volume_binding(service, task) {
+                Some(binding) => !self.node(binding.node).is_some_and(|node| is_open(node)),
+                None => !has_place(),
+            })
     }
 }

@@ -37,22 +37,6 @@ pub(crate) enum SleepObstacle {
 }
 
 impl State {
-    fn stack_around(&self, service: &Service) -> Option<&StackContent> {
-        self.stack_of_service(service).filter(|_| !service.removing)
-    }
-
-    /// Returns whether a service gets no tasks, because its stack is idle.
-    #[must_use]
-    pub fn is_asleep(&self, service: &Service) -> bool {
-        let asleep = self.stack_around(service).map(|stack| &stack.rollout.asleep);
-        asleep.is_some_and(|ids| !ids.is_empty() && ids.contains(&service.id.to_bytes()))
-    }
-
-    /// Returns whether the stack of a service is asleep, or has begun to stop its services.
-    pub(crate) fn is_in_sleeping_stack(&self, service: &Service) -> bool {
-        self.stack_around(service).is_some_and(|stack| !stack.rollout.asleep.is_empty())
-    }
-
     /// Returns whether some services of a stack are asleep, or wait for their turn to wake.
     pub(crate) fn needs_waking(&self, name: &str) -> bool {
         self.stack(name)
@@ -77,20 +61,6 @@ impl State {
     /// Returns whether a service will not run soon: a task has failed, or it has no node.
     pub(crate) fn fails_to_wake(&self, service: &Service) -> bool {
         self.is_stranded(service) || self.tasks_of(service.id).any(|it| it.is_live() && it.failures.in_a_row > 0)
-    }
-
-    /// Returns whether a replica could not start again, because its nodes are down, paused or drained.
-    pub(crate) fn is_stranded(&self, service: &Service) -> bool {
-        let is_open =
-            |node: &Node| node.spec.availability == Availability::Active && node.status.state != NodeState::Down;
-        let has_place = || self.nodes().any(|node| is_open(node) && service.spec.task.placement.allows(node));
-        let last = self.slots(service.id).filter_map(|(_, tasks)| tasks.last().copied());
-        let mut newest = last.filter(|task| task.desired != DesiredState::Remove || task.holds_resources());
-        !service.spec.mode.is_global()
-            && newest.any(|task| match self.volume_binding(service, task) {
-                Some(binding) => !self.node(binding.node).is_some_and(|node| is_open(node)),
-                None => !has_place(),
-            })
     }
 
     /// Returns why a stack must not sleep if it has a service with this spec.

@@ -1,13 +1,57 @@
-//! The moves and backup jobs of a node, as they travel with its assignments.
+//! The platform's answers to the questions of the swarm: the gates of releases, the waits for snapshots, and the
+//! moves and backup jobs of a node.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use skep_proto::model::data_mark::DataContent;
-use skep_proto::model::{NodeId, NodeState, VolumeMove};
+use skep_proto::model::{Moment, NodeId, NodeState, Service, ServiceId, VolumeMove};
 use skep_proto::pb::{self, BackupJobKind};
 
 use crate::data::mark_on;
-use crate::store::State;
+use crate::platform::{NodeOrders, PlatformRules, RulesChange, SharedRules};
+use crate::releases::Findings;
+use crate::store::{Release, State};
+use crate::updates::ReleaseGate;
+
+#[derive(Debug)]
+struct Answers {
+    /// What requests have shown about releases. `None` if no requests are judged.
+    findings: Option<Findings>,
+}
+
+impl PlatformRules for Answers {
+    fn gate(&self, state: &State, service: &Service) -> ReleaseGate {
+        self.findings.as_ref().map(|findings| state.service_gate(service, findings)).unwrap_or_default()
+    }
+
+    fn snapshot_deadline(&self, state: &State, service: &Service, now: Moment) -> Option<Moment> {
+        state.snapshot_wait(service, now).map(|wait| wait.until)
+    }
+
+    fn orders(&self, state: &State, node: NodeId) -> NodeOrders {
+        let jobs = state.backup_jobs_on(node).map(|job| job_for_node(state, job)).collect();
+        NodeOrders { moves: volume_orders(state, node), jobs: pb::BackupJobs { jobs } }
+    }
+}
+
+/// Returns the rules that follow from the state alone. No request judges a release by them.
+#[must_use]
+pub fn stored_rules() -> SharedRules {
+    SharedRules(Arc::new(Answers { findings: None }))
+}
+
+/// Returns the rules with the newest findings, and the services whose findings differ from the `known` ones.
+pub(crate) fn judged_rules(state: &State, known: &Findings, findings: Findings) -> RulesChange {
+    let mut services: Vec<ServiceId> = Vec::new();
+    for (release, _) in findings.iter().filter(|(release, finding)| known.get(release) != Some(finding)) {
+        match release {
+            Release::Service { id, .. } => services.push(*id),
+            Release::Stack { name, .. } => services.extend(state.services_of_stack(name).map(|service| service.id)),
+        }
+    }
+    RulesChange { rules: SharedRules(Arc::new(Answers { findings: Some(findings) })), services }
+}
 
 /// Returns the address at which a node takes data from other nodes.
 pub(crate) fn transfer_address(state: &State, node: NodeId) -> Option<IpAddr> {

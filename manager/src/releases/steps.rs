@@ -6,7 +6,7 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::{JobRun, Moment, RunState, Service};
 use skep_proto::pb;
 
-use crate::policy::all_dependencies;
+use crate::releases::all_dependencies;
 use crate::store::State;
 
 /// Returns the names of the steps in a graph of dependencies.

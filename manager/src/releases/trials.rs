@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use crate::updates::{ReleaseGate, TrialStage, fallback_spec, is_unfinished, spec_in_force};
 use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{
     FailureAction, Moment, Service, ServiceId, ServiceSpec, SpecOutcome, Task, TaskSpec, UpdateState,
@@ -17,18 +18,6 @@ use crate::store::{Release, State, is_ready};
 
 /// The clocks of a node and of the leader may differ by this time.
 const CLOCK_MARGIN: Duration = Duration::from_secs(1);
-
-/// How far a release has come.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum TrialStage {
-    /// No new task is ready. For a stack: its services still change.
-    #[default]
-    Before,
-    /// Both versions have ready tasks.
-    Beside,
-    /// Only new tasks are ready, or only routes have changed.
-    After,
-}
 
 /// An unfinished release with routes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,30 +58,12 @@ pub(crate) enum Finding {
 /// The findings on the current trials.
 pub(crate) type Findings = BTreeMap<Release, Finding>;
 
-/// Whether a release may go on.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum ReleaseGate {
-    #[default]
-    Open,
-    /// The release has not passed this stage yet.
-    Held(TrialStage),
-    /// The release has failed for this reason.
-    Failed(String),
-}
-
-impl ReleaseGate {
-    fn of(trial: Option<Trial>, findings: &Findings, ignores_failures: bool) -> Self {
-        let Some(trial) = trial.filter(|_| !ignores_failures) else { return Self::Open };
-        match findings.get(&trial.release) {
-            Some(Finding::Passed(stage)) if *stage >= trial.stage => Self::Open,
-            Some(Finding::Failed(why)) => Self::Failed(format!("its routes do not work: {why}")),
-            _ => Self::Held(trial.stage),
-        }
-    }
-
-    /// Returns whether the new version runs, but has not shown that it works.
-    pub(crate) fn doubts_new_version(&self) -> bool {
-        !matches!(self, Self::Open | Self::Held(TrialStage::Before))
+fn gate_of(trial: Option<Trial>, findings: &Findings, ignores_failures: bool) -> ReleaseGate {
+    let Some(trial) = trial.filter(|_| !ignores_failures) else { return ReleaseGate::Open };
+    match findings.get(&trial.release) {
+        Some(Finding::Passed(stage)) if *stage >= trial.stage => ReleaseGate::Open,
+        Some(Finding::Failed(why)) => ReleaseGate::Failed(format!("its routes do not work: {why}")),
+        _ => ReleaseGate::Held(trial.stage),
     }
 }
 
@@ -123,29 +94,6 @@ pub(crate) fn release_version(service: &Service) -> u64 {
     same.last().map_or(service.spec_version, |record| record.spec_version)
 }
 
-/// Returns whether the update of a service that is no job has not completed.
-pub(crate) fn is_unfinished(service: &Service) -> bool {
-    let is_completed = service.update_status.as_ref().is_some_and(|status| status.state == UpdateState::Completed);
-    !is_completed && !service.removing && !service.spec.mode.is_job()
-}
-
-/// Returns the spec to which an unfinished update would return, with its version.
-pub(crate) fn fallback_spec(service: &Service) -> Option<(u64, &ServiceSpec)> {
-    let version = is_unfinished(service).then(|| service.last_good_version()).flatten()?;
-    service.past_spec(version).filter(|_| !service.has_failed_version(version)).map(|spec| (version, spec))
-}
-
-/// Returns the earlier spec, if only the routes have changed and visitors must not get the new ones yet.
-/// The first update status that is no failure ends this wait.
-pub(crate) fn spec_in_force(service: &Service) -> Option<(u64, &ServiceSpec)> {
-    let status = service.update_status.as_ref();
-    let waits =
-        status.is_none_or(|it| it.state == UpdateState::Paused && it.failure.is_some() && it.rollback.is_none());
-    let spec = &service.spec;
-    fallback_spec(service)
-        .filter(|(_, old)| waits && old.routes != spec.routes && (&old.task, &old.ports) == (&spec.task, &spec.ports))
-}
-
 impl State {
     /// Returns the routes of all services, and the earlier routes whose certificates an update still needs.
     pub(crate) fn routes_in_use(&self) -> impl Iterator<Item = (&Service, &HttpRoute)> {
@@ -174,7 +122,7 @@ impl State {
         if self.routed.is_empty() || !is_unfinished(service) {
             return ReleaseGate::Open;
         }
-        let gate = ReleaseGate::of(self.service_trial(service), findings, ignores_failures(service));
+        let gate = gate_of(self.service_trial(service), findings, ignores_failures(service));
         // The routes of a stack have answered before its first task stops.
         let awaits_stack = || {
             let trial = stack_of(&service.spec.labels).and_then(|name| self.stack_trial(name));
@@ -195,7 +143,7 @@ impl State {
         if let Some(trial) = trial.as_mut().filter(|_| stack.state() == Some(StackState::Failed)) {
             trial.stage = TrialStage::After;
         }
-        ReleaseGate::of(trial, findings, ignores)
+        gate_of(trial, findings, ignores)
     }
 
     /// Returns whether requests judge an update of a service that has not failed.
@@ -223,11 +171,6 @@ impl State {
             times.push(task.meta.created_at..end);
         }
         times
-    }
-
-    /// Returns the stack of a service, also while the service is being removed.
-    pub(crate) fn stack_of_service(&self, service: &Service) -> Option<&StackContent> {
-        Some(self.stack(stack_of(&service.spec.labels)?)?.1)
     }
 
     /// Returns whether the stack of a service holds back its update.

@@ -9,8 +9,9 @@ use skep_proto::model::stack::stack_of;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::StoreView;
-use crate::store::Topics;
+use crate::access::service::{ServiceWaker, StaysAwake};
+use crate::client::PlatformMemory;
+use crate::store::{StoreView, Topics};
 
 /// A command waits this long for its stack, and then goes on. It may be the repair.
 const WAKE_TIME_MAX: Duration = Duration::from_secs(30);
@@ -50,7 +51,7 @@ pub struct StackUse {
 
 impl Drop for StackUse {
     fn drop(&mut self) {
-        let uses = &self.store.edges().uses;
+        let uses = self.store.stack_uses();
         {
             let mut open = uses.open.lock();
             if let Some(count @ 2..) = open.remove(&self.name) {
@@ -62,18 +63,17 @@ impl Drop for StackUse {
 }
 
 impl StoreView {
+    /// Returns the stacks that requests and commands need awake.
+    pub(crate) fn stack_uses(&self) -> &StackUses {
+        &PlatformMemory::of(self).uses
+    }
+
     /// Begins to wake a stack, if this manager leads.
     pub fn use_stack(&self, name: &str) -> StackUse {
         let name = name.to_ascii_lowercase();
-        *self.edges().uses.open.lock().entry(name.clone()).or_default() += 1;
-        self.edges().uses.touch(&name);
+        *self.stack_uses().open.lock().entry(name.clone()).or_default() += 1;
+        self.stack_uses().touch(&name);
         StackUse { store: self.clone(), name }
-    }
-
-    /// Does the same for the stack of a service.
-    pub(crate) fn use_stack_of(&self, service: ServiceId) -> Option<StackUse> {
-        let name = stack_of(&self.read().service(service)?.spec.labels)?.to_owned();
-        Some(self.use_stack(&name))
     }
 
     /// Wakes a stack, and waits until it runs or fails to. So a change meets the same tasks as without sleep:
@@ -84,11 +84,32 @@ impl StoreView {
         used
     }
 
-    /// Does the same for the stack of a service.
+    /// Like [`Self::use_stack`], for the stack of a service.
+    pub(crate) fn use_stack_of(&self, service: ServiceId) -> Option<StackUse> {
+        let name = stack_of(&self.read().service(service)?.spec.labels)?.to_owned();
+        Some(self.use_stack(&name))
+    }
+
+    /// Like [`Self::wake_stack`], for the stack of a service.
     pub(crate) async fn wake_stack_of(&self, service: Option<ServiceId>) -> Option<StackUse> {
         let used = self.use_stack_of(service?)?;
         used.until_awake().await;
         Some(used)
+    }
+}
+
+/// Wakes the stacks of the services to which users connect.
+#[derive(Debug)]
+pub struct StackWaker(pub StoreView);
+
+#[async_trait::async_trait]
+impl ServiceWaker for StackWaker {
+    fn keep_awake(&self, service: ServiceId) -> Option<StaysAwake> {
+        Some(Box::new(self.0.use_stack_of(service)?))
+    }
+
+    async fn wake(&self, service: Option<ServiceId>) -> Option<StaysAwake> {
+        Some(Box::new(self.0.wake_stack_of(service).await?))
     }
 }
 
