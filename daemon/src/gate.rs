@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use skep_image::registry::PooledWebClient;
+use skep_manager::client::WebAccess;
 use skep_manager::store::Store;
 use skep_manager::{ApiTokens, LocalApi, Manager};
 use skep_proto::model::{ApiToken, BearerToken, Cluster};
@@ -122,7 +123,7 @@ impl Gate {
     }
 
     pub(crate) fn tokens(&self) -> Result<ApiTokens, Status> {
-        Ok(self.manager()?.tokens())
+        Ok(ApiTokens::of(&self.manager()?))
     }
 
     /// Checks a token with the state of this manager, unless that state may be out of date.

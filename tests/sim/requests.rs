@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_manager::api::changes::plan_version;
 use skep_manager::api::node_removal::check_removal;
 use skep_manager::api::single_writer::count_single_writers;
 use skep_manager::api::{rollout, validate};
 use skep_manager::group::Group;
+use skep_manager::stack::object_versions::plan_version;
 use skep_manager::store::{Change, State};
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{

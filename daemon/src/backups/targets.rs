@@ -14,7 +14,7 @@ use skep_backup::{
 };
 use skep_common::web::WebClient;
 use skep_image::registry::PooledWebClient;
-use skep_manager::store::run::TargetAccess;
+use skep_manager::backups::TargetAccess;
 use skep_proto::model::recovery_key::spellings;
 use skep_proto::pb::{self, TargetMethod};
 use tokio_util::io::ReaderStream;

@@ -2,7 +2,7 @@
 //!
 //! - **Input and output.** [`run`] reports the heads of the branches to the leader, and starts a [`step`] for each
 //!   order. It keeps looking meanwhile, and ends the steps that the leader calls outdated.
-//!   The leader decides everything (`manager/src/follow`).
+//!   The leader decides everything (`manager/platform/src/follow`).
 //! - **A deploy is the ordinary command,** in a container without a network ([`workspace`]). The command reads
 //!   each path and variable that a Compose file names, so it sees only the commit and its env files.
 //! - **Invariant.** The container has no credential. Git runs outside of it ([`repository`]), and its [`socket`] adds the

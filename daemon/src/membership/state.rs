@@ -5,6 +5,7 @@ use std::sync::Arc;
 use anyhow::anyhow;
 use skep_agent::Agent;
 use skep_agent::identity::Identity;
+use skep_manager::backups::BackupAccess;
 use skep_manager::run::Manager;
 use skep_proto::model::{ClusterEpoch, KeyId};
 use skep_runtime::keeper::Keeper;

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use skep_api::link::ApiLink;
 use skep_common::delay::DoublingDelay;
-use skep_dashboard::{UNDELIVERED_ID, find_problems};
 use skep_manager::api::service::post_message;
 use skep_manager::api::webhook::Webhook;
 use skep_manager::guard::hide_values;
 use skep_manager::history::problem_entry;
 use skep_manager::store::{Change, StackMasks, Store, Transaction};
 use skep_manager::{Manager, sys};
+use skep_problems::{UNDELIVERED_ID, find_problems};
 use skep_proto::pb::{NotifyState, ProblemSeverity, SwarmProblem};
 use skep_proto::sys::essential;
 use tokio_util::task::AbortOnDropHandle;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skep_manager::sleep::StackWaking;
 use skep_manager::store::{State, Store};
 use skep_proto::model::stack::stack_of;
 use skep_proto::pb::control_client::ControlClient;

@@ -8,11 +8,13 @@ use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::{Moment, NodeId, NodeState, Service, ServiceId, VolumeMove};
 use skep_proto::pb::{self, BackupJobKind};
 
-use crate::data::mark_on;
-use crate::platform::{NodeOrders, PlatformRules, RulesChange, SharedRules};
+use crate::backups::StepData;
 use crate::releases::Findings;
-use crate::store::{Release, State};
-use crate::updates::ReleaseGate;
+use crate::releases::Trials;
+use skep_manager_state::store::{Release, State};
+use skep_manager_swarm::data::mark_on;
+use skep_manager_swarm::platform::{NodeOrders, PlatformRules, RulesChange, SharedRules};
+use skep_manager_swarm::updates::ReleaseGate;
 
 #[derive(Debug)]
 struct Answers {

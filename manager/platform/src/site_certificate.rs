@@ -9,7 +9,7 @@ use skep_proto::model::text::{NAME_BYTES_MAX, shorten};
 use skep_proto::pb::{CertificateWithKey, StoredCertificate};
 use x509_parser::prelude::{ASN1Time, FromDer, GeneralName, X509Certificate};
 
-use crate::limits::PEM_LEN_MAX;
+use skep_manager_state::limits::PEM_LEN_MAX;
 
 /// A certificate may begin so much later, because the clock of its CA may be ahead.
 const SKEW_MS: u64 = 5 * 60 * 1000;

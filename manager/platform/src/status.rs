@@ -8,11 +8,11 @@ use crate::follow::FollowError;
 use crate::guard::{GuardError, LoginError};
 use crate::history::HistoryError;
 use crate::images::ClusterImageError;
-use crate::requests::ApiError;
-use crate::requests::lookup::LookupError;
 use crate::routes::{PauseError, UnknownRoute};
-use crate::status::{propose_code, status};
 use crate::volumes::{MoveError, VolumeRequestError};
+use skep_manager_state::status::{propose_code, status};
+use skep_manager_swarm::requests::ApiError;
+use skep_manager_swarm::requests::lookup::LookupError;
 
 impl From<CertificateCallError> for Status {
     fn from(error: CertificateCallError) -> Self {

@@ -7,7 +7,7 @@ use skep_proto::model::{ServiceId, ServiceSpec, SpecOutcome};
 use skep_proto::pb::{self, StackState};
 use skep_proto::verdict::{Verdict, routes};
 
-use crate::store::{Change, Release, ReleaseFact, State};
+use skep_manager_state::store::{Change, Release, ReleaseFact, State};
 
 /// Returns the verdict on the current version of a service, as far as it can differ from that of its update.
 pub(super) fn service_verdict(progress: &pb::ServiceProgress) -> Verdict {

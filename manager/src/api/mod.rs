@@ -16,10 +16,8 @@
 //! by name. [`service_progress`] and [`node_progress`] report whether a service or a node has
 //! reached its requested state. [`single_writer`] has the rules for services that must never have
 //! two running tasks in one slot. [`service`] implements the RPCs.
-//! [`changes`] builds the changes for registry logins and for new versions of secrets and configs.
 //! `data` passes specs and choices to the rules for data.
 
-pub mod changes;
 mod defaults;
 mod late_verdict;
 pub mod node_progress;
@@ -29,9 +27,9 @@ pub mod tokens;
 pub mod validate;
 pub mod webhook;
 
-pub use crate::requests::data;
-#[doc(inline)]
-pub use crate::requests::{error, lookup, network, node_removal, rollout, single_writer};
-pub use crate::routes::rules as routes;
 pub use error::ApiError;
 pub use service::{ControlService, PeerStatus};
+pub use skep_manager_platform::routes::rules as routes;
+pub use skep_manager_swarm::requests::data;
+#[doc(inline)]
+pub use skep_manager_swarm::requests::{error, lookup, network, node_removal, rollout, single_writer};

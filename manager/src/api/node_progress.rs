@@ -3,12 +3,16 @@
 
 use std::collections::BTreeSet;
 
+use skep_manager_swarm::data::FirstWrites;
+use skep_manager_swarm::data::LeftFiles;
+use skep_manager_swarm::fit::NodeFit;
+use skep_manager_swarm::waits::TaskWaits;
 use skep_proto::model::{Availability, Mode, Node, NodeId, NodeState, Service, Slot, Task, TaskState};
 use skep_proto::pb;
 
 use super::service_progress::count_tasks;
 use super::service_progress::placement_reason;
-use crate::store::{LeaderState, State};
+use skep_manager_state::store::{LeaderState, State};
 
 /// Maximum number of tasks that are listed in a progress report. Most terminals cannot show more
 /// lines. The totals in the report include all tasks.
@@ -82,7 +86,8 @@ impl<'a> NodeProgressBuilder<'a> {
     /// waiting would not help.
     fn add_moved(&mut self, next: &Task) {
         let ends_by_itself = placement_reason(self.state, next).is_none()
-            && self.leader_state.placement_wait(self.state, next) == Some(&crate::store::PlacementWait::FirstWrites);
+            && self.leader_state.placement_wait(self.state, next)
+                == Some(&skep_manager_state::store::PlacementWait::FirstWrites);
         match self.waiting(next) {
             Some(reason) if !ends_by_itself => {
                 self.progress.unschedulable += 1;

@@ -8,7 +8,7 @@ use skep_proto::model::{Cluster, Grant, JoinToken, Moment, NodeRole, TokenSecret
 use skep_proto::pb;
 
 use super::error::ApiError;
-use crate::limits::{TOKEN_LIFE_MAX, TOKEN_USES_MAX};
+use skep_manager_state::limits::{TOKEN_LIFE_MAX, TOKEN_USES_MAX};
 
 /// The requested properties of a new join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,7 +139,7 @@ mod tests {
             former_managers: Vec::new(),
             edge: Default::default(),
             past_roots: Vec::new(),
-            feature_level: crate::feature::NEWEST,
+            feature_level: skep_manager_state::feature::NEWEST,
         }
     }
 

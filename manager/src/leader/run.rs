@@ -9,12 +9,13 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::dispatcher::Dispatcher;
-use crate::group::Leadership;
-use crate::net::Dialer;
-use crate::store::Store;
-use crate::sys::Consensus;
-use crate::{allocator, ca, membership, orchestrator, scheduler, stack, volumes};
+use skep_manager_platform::{stack, volumes};
+use skep_manager_state::group::Leadership;
+use skep_manager_state::net::Dialer;
+use skep_manager_state::store::Store;
+use skep_manager_state::sys::Consensus;
+use skep_manager_swarm::dispatcher::Dispatcher;
+use skep_manager_swarm::{allocator, ca, membership, orchestrator, scheduler};
 
 /// Delay before the loops are restarted. It gives this manager time to notice if it has lost
 /// leadership.
@@ -112,16 +113,20 @@ fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken, lo
     loops.spawn(membership::run::former_managers::run(store.clone(), dialer, own, token.clone()));
     loops.spawn(membership::run::remove_unconnected_nodes(store.clone(), token.clone()));
     loops.spawn(ca::run::rotation::run(store.clone(), token.clone()));
-    loops.spawn(crate::certificates::run(store.clone(), token.clone()));
+    loops.spawn(skep_manager_platform::certificates::run(store.clone(), token.clone()));
     loops.spawn(stack::run::run(store.clone(), token.clone()));
-    loops.spawn(crate::routes::run(store.clone(), token.clone()));
-    loops.spawn(crate::dispatcher::run::move_to_tunnel(store.clone(), token.clone()));
+    loops.spawn(skep_manager_platform::routes::run(store.clone(), token.clone()));
+    loops.spawn(skep_manager_swarm::dispatcher::run::move_to_tunnel(store.clone(), token.clone()));
     loops.spawn(allocator::run(store.clone(), token.clone()));
-    loops.spawn(crate::autoscaler::run(store.clone(), token.clone()));
+    loops.spawn(skep_manager_swarm::autoscaler::run(store.clone(), token.clone()));
     loops.spawn(volumes::run(store.clone(), token.clone()));
-    loops.spawn(crate::backups::run(store.clone(), token.clone()));
-    loops.spawn(scheduler::run(store.clone(), crate::answers::stored_rules(), token.clone()));
-    loops.spawn(orchestrator::run(store.clone(), crate::routes::rule_changes(store.view()), token.clone()));
+    loops.spawn(skep_manager_platform::backups::run(store.clone(), token.clone()));
+    loops.spawn(scheduler::run(store.clone(), skep_manager_platform::answers::stored_rules(), token.clone()));
+    loops.spawn(orchestrator::run(
+        store.clone(),
+        skep_manager_platform::routes::rule_changes(store.view()),
+        token.clone(),
+    ));
 }
 
 /// Logs the panic of a loop. The other loops must not continue without the failed loop, so all

@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use skep_manager_platform::routes::EdgeAccess;
 use skep_proto::model::{
     Availability, Cluster, ClusterEpoch, ClusterSpec, ManagerStatus, Mode, NodeDescription, NodeRole, NodeState,
     NodeStatus, PublishMode, Rotation, ServiceId, ServiceName, ServiceSpec, Slot,
@@ -13,17 +14,17 @@ use skep_proto::model::{
 use skep_proto::pb;
 use tokio::sync::watch;
 
-use crate::ca::run::generate_root;
-use crate::ca::{ClusterOptions, InitialCluster, token};
-use crate::dispatcher::Dispatcher;
 use crate::fixture::run::test_bed::{OWN, TestBed};
 use crate::fixture::run::trial::Trial;
 use crate::fixture::{World, node_id, pending, port, replicated};
 use crate::leader::{LeaderContext, lead};
-use crate::membership::run::former_managers::Probe;
-use crate::net::{Dialer, client_config};
-use crate::store::{Change, NodeCredentials};
-use crate::{allocator, ca, membership, orchestrator, scheduler};
+use skep_manager_state::net::{Dialer, client_config};
+use skep_manager_state::store::{Change, NodeCredentials};
+use skep_manager_swarm::ca::run::generate_root;
+use skep_manager_swarm::ca::{ClusterOptions, InitialCluster, token};
+use skep_manager_swarm::dispatcher::Dispatcher;
+use skep_manager_swarm::membership::run::former_managers::Probe;
+use skep_manager_swarm::{allocator, ca, membership, orchestrator, scheduler};
 
 fn named(name: &str, spec: ServiceSpec) -> ServiceSpec {
     ServiceSpec { name: ServiceName::new(name).unwrap(), ..spec }
@@ -50,19 +51,21 @@ fn allocator_finishes_its_work_despite_any_interruption() {
 
 #[test]
 fn scheduler_finishes_its_work_despite_any_interruption() {
-    Trial::new("scheduler", |bed| scheduler::run(bed.store(), crate::answers::stored_rules(), bed.stop()))
-        .given(|world| {
-            let service = world.create(replicated(4));
-            let tasks = (1..=4).map(|slot| pending(u128::from(slot), service, Slot::Replica(slot)));
-            world.apply(tasks.map(|task| Change::CreateTask(Box::new(task))).collect());
-        })
-        .run(|bed| bed.store.read().tasks().all(|task| task.node.is_some()));
+    Trial::new("scheduler", |bed| {
+        scheduler::run(bed.store(), skep_manager_platform::answers::stored_rules(), bed.stop())
+    })
+    .given(|world| {
+        let service = world.create(replicated(4));
+        let tasks = (1..=4).map(|slot| pending(u128::from(slot), service, Slot::Replica(slot)));
+        world.apply(tasks.map(|task| Change::CreateTask(Box::new(task))).collect());
+    })
+    .run(|bed| bed.store.read().tasks().all(|task| task.node.is_some()));
 }
 
 #[test]
 fn snapshot_begins_despite_any_interruption() {
-    Trial::new("backups", |bed| crate::backups::run(bed.store(), bed.stop()))
-        .given(|world| crate::backups::tests::add_database(world, ""))
+    Trial::new("backups", |bed| skep_manager_platform::backups::run(bed.store(), bed.stop()))
+        .given(|world| crate::fixture_database::add_database(world, ""))
         .run(|bed| bed.store.read().backup_jobs_on(node_id(1)).count() == 1);
 }
 
@@ -70,7 +73,7 @@ fn snapshot_begins_despite_any_interruption() {
 fn move_of_a_volume_advances_despite_any_interruption() {
     use skep_proto::model::{DataKind, MovePhase, VolumeMove, VolumeMoveId};
 
-    Trial::new("volume moves", |bed| crate::volumes::run(bed.store(), bed.stop()))
+    Trial::new("volume moves", |bed| skep_manager_platform::volumes::run(bed.store(), bed.stop()))
         .given(|world| {
             world.create_cluster(5);
             let source = world.state.node(node_id(1)).unwrap();
@@ -89,7 +92,7 @@ fn move_of_a_volume_advances_despite_any_interruption() {
 
 #[test]
 fn route_table_is_published_despite_any_interruption() {
-    Trial::new("routes", |bed| crate::routes::run(bed.store(), bed.stop()))
+    Trial::new("routes", |bed| skep_manager_platform::routes::run(bed.store(), bed.stop()))
         .given(|world| {
             world.create_cluster(5);
             world.create(ServiceSpec { routes: vec!["a.test".parse().unwrap()], ..replicated(1) });
@@ -100,7 +103,7 @@ fn route_table_is_published_despite_any_interruption() {
 #[test]
 fn orchestrator_finishes_its_work_despite_any_interruption() {
     Trial::new("orchestrator", |bed| {
-        orchestrator::run(bed.store(), crate::routes::rule_changes(bed.store().view()), bed.stop())
+        orchestrator::run(bed.store(), skep_manager_platform::routes::rule_changes(bed.store().view()), bed.stop())
     })
     .given(|world| {
         world.create(named("a", replicated(2)));
@@ -116,7 +119,7 @@ fn orchestrator_finishes_its_work_despite_any_interruption() {
 
 #[test]
 fn stack_loop_finishes_its_work_despite_any_interruption() {
-    Trial::new("stacks", |bed| crate::stack::run::run(bed.store(), bed.stop()))
+    Trial::new("stacks", |bed| skep_manager_platform::stack::run::run(bed.store(), bed.stop()))
         .given(|world| {
             world.create_cluster(5);
             let mut spec = replicated(0);
@@ -124,7 +127,9 @@ fn stack_loop_finishes_its_work_despite_any_interruption() {
             let services = vec![pb::StackService { spec: Some((&spec).into()), dependencies: Vec::new() }];
             let spec = Some(pb::StackSpec { name: "shop".to_owned(), services, objects: Vec::new() });
             let (request, seed) = (pb::DeployStackRequest { spec, ..Default::default() }, world.seed());
-            world.apply(crate::stack::deploy::deploy(&world.state, &request, world.now, seed).unwrap().changes);
+            world.apply(
+                skep_manager_platform::stack::deploy::deploy(&world.state, &request, world.now, seed).unwrap().changes,
+            );
             world.complete_update(world.state.service_by_name("web").unwrap().id);
         })
         .run(|bed| {
@@ -134,7 +139,7 @@ fn stack_loop_finishes_its_work_despite_any_interruption() {
 
 #[test]
 fn autoscaler_finishes_its_work_despite_any_interruption() {
-    Trial::new("autoscaler", |bed| crate::autoscaler::run(bed.store(), bed.stop()))
+    Trial::new("autoscaler", |bed| skep_manager_swarm::autoscaler::run(bed.store(), bed.stop()))
         .given(|world| {
             world.create_cluster(5);
             let (cpu_percent, quiet) = (Some(50), Duration::ZERO);
@@ -181,9 +186,9 @@ fn leader_raises_the_feature_level_despite_any_interruption() {
     Trial::new("feature level", |bed| membership::run::feature_level::run(bed.store(), bed.consensus(), bed.stop()))
         .given(|world| {
             make_manager(world, 1, NodeRole::Manager);
-            edit_cluster(world, |cluster| cluster.feature_level = crate::feature::OLDEST);
+            edit_cluster(world, |cluster| cluster.feature_level = skep_manager_state::feature::OLDEST);
         })
-        .run(|bed| bed.store.levels().current == Some(crate::feature::NEWEST));
+        .run(|bed| bed.store.levels().current == Some(skep_manager_state::feature::NEWEST));
 }
 
 #[test]
@@ -285,7 +290,7 @@ fn dialer() -> Dialer {
             availability: Availability::Active,
             advertise,
             lock,
-            feature_level: crate::feature::NEWEST,
+            feature_level: skep_manager_state::feature::NEWEST,
         };
         let founding = InitialCluster::generate(&charter).unwrap();
         let identity = founding.identity();
@@ -309,8 +314,12 @@ fn come_back(bed: &TestBed) {
 #[test]
 fn leader_restarts_all_loops_after_every_interruption() {
     let start = |bed: &TestBed| {
-        let dispatcher =
-            Dispatcher::new(bed.store.clone(), crate::answers::stored_rules(), OWN, watch::channel(Some(OWN)).1);
+        let dispatcher = Dispatcher::new(
+            bed.store.clone(),
+            skep_manager_platform::answers::stored_rules(),
+            OWN,
+            watch::channel(Some(OWN)).1,
+        );
         let context =
             LeaderContext { store: bed.store.clone(), dispatcher, consensus: bed.consensus(), dialer: dialer() };
         lead(context, bed.leadership(), bed.stop())

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use skep_proto::model::{Autolock, Availability, ClusterEpoch, ClusterSpec, FeatureLevel, NodeDescription};
 use skep_proto::seal::NodeKey;
 
-use crate::ca::NodeIdentity;
-use crate::feature::ManagerLevels;
-use crate::raft::RaftOptions;
+use skep_manager_state::feature::ManagerLevels;
+use skep_manager_state::raft::RaftOptions;
+use skep_manager_swarm::ca::NodeIdentity;
 
 /// Settings of a new cluster.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub struct NewCluster {
     pub lock: Autolock,
     /// The key that encrypts this node's own keys, if autolock is on.
     pub node_key: Option<NodeKey>,
-    /// The newest feature level that this manager supports, usually [`crate::feature::NEWEST`].
+    /// The newest feature level that this manager supports, usually [`skep_manager_state::feature::NEWEST`].
     pub newest_level: FeatureLevel,
 }
 
@@ -52,7 +52,7 @@ pub struct ManagerConfig {
     /// The latest cluster epoch that this node knows. The node refuses to join a cluster whose
     /// epoch is older.
     pub epoch: ClusterEpoch,
-    /// The newest feature level that this manager supports, usually [`crate::feature::NEWEST`].
+    /// The newest feature level that this manager supports, usually [`skep_manager_state::feature::NEWEST`].
     pub newest_level: FeatureLevel,
 }
 

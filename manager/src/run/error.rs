@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::ca::CaError;
-use crate::feature::{IncompatibleLevels, UnsupportedLevel};
-use crate::net::NetError;
-use crate::raft::RaftError;
-use crate::store::ProposeError;
+use skep_manager_state::feature::{IncompatibleLevels, UnsupportedLevel};
+use skep_manager_state::net::NetError;
+use skep_manager_state::raft::RaftError;
+use skep_manager_state::store::ProposeError;
+use skep_manager_swarm::ca::CaError;
 
 /// The reason why a manager did not start.
 #[derive(Debug, thiserror::Error)]

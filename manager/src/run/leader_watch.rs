@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use crate::group::{Group, Leadership};
+use skep_manager_state::group::{Group, Leadership};
 
 /// Publishes the leader and the reachable members until Raft stops.
 ///
@@ -54,7 +54,7 @@ pub(super) async fn watch_leader(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::group::MemberView;
+    use skep_manager_state::group::MemberView;
 
     const LONG: Duration = Duration::from_secs(3600);
 

@@ -19,13 +19,13 @@ use super::leader_watch::watch_leader;
 use super::manager_client;
 use super::server::{ManagerServer, ServerContext};
 use super::services::LocalApi;
-use crate::ca::{CaError, ClusterOptions, InitialCluster, NodeIdentity, renew_own_certificate};
-use crate::forward::quorum::QuorumStatus;
-use crate::group::{Group, Reachability};
-use crate::net::{Dialer, NetError};
-use crate::raft::{PeerConfig, Raft, RaftHome, RaftOptions, RaftService, StartMode};
-use crate::store::Store;
-use crate::sys::Consensus as _;
+use skep_manager_state::group::{Group, Reachability};
+use skep_manager_state::net::{Dialer, NetError};
+use skep_manager_state::raft::{PeerConfig, Raft, RaftHome, RaftOptions, RaftService, StartMode};
+use skep_manager_state::store::Store;
+use skep_manager_state::sys::Consensus as _;
+use skep_manager_swarm::ca::{CaError, ClusterOptions, InitialCluster, NodeIdentity, renew_own_certificate};
+use skep_manager_swarm::forward::quorum::QuorumStatus;
 
 /// Time limit for the first election. A single manager elects itself at once, unless its disk
 /// hangs.

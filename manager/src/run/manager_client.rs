@@ -18,14 +18,14 @@ use tonic::{Code, Status};
 use super::config::ManagerConfig;
 use super::error::ManagerError;
 use super::manager::Manager;
-use crate::ca::NodeIdentity;
-use crate::feature::{ManagerLevels, check_peer};
-use crate::group::Group;
-use crate::net::{Dialer, client_config};
-use crate::raft::{RaftHandle, RaftOptions};
-use crate::store::{Change, OutdatedRoot, Store, Transaction};
-use crate::sys;
-use crate::sys::Consensus as _;
+use skep_manager_state::feature::{ManagerLevels, check_peer};
+use skep_manager_state::group::Group;
+use skep_manager_state::net::{Dialer, client_config};
+use skep_manager_state::raft::{RaftHandle, RaftOptions};
+use skep_manager_state::store::{Change, OutdatedRoot, Store, Transaction};
+use skep_manager_state::sys;
+use skep_manager_state::sys::Consensus as _;
+use skep_manager_swarm::ca::NodeIdentity;
 
 /// Timeout for a join or leave request. It is long enough for several elections.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(20);

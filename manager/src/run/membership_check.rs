@@ -16,10 +16,10 @@ use tonic::Status;
 
 use super::manager::Manager;
 use super::manager_client::ManagerClient;
-use crate::group::Group;
-use crate::limits::CLAIM_MANAGERS_MAX;
-use crate::store::EpochClaim;
-use crate::sys::Consensus as _;
+use skep_manager_state::group::Group;
+use skep_manager_state::limits::CLAIM_MANAGERS_MAX;
+use skep_manager_state::store::EpochClaim;
+use skep_manager_state::sys::Consensus as _;
 
 /// How long a manager stays without a leader, or stays a learner, before it asks whether it is
 /// still a member. This is long enough for several elections. The wait doubles after each attempt,
@@ -184,7 +184,7 @@ fn interpret(ours: Option<ClusterEpoch>, reply: &pb::RaftMembershipReply) -> Mem
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::group::{Leadership, MemberView};
+    use skep_manager_state::group::{Leadership, MemberView};
 
     #[test]
     fn only_a_voter_with_a_leader_can_detect_its_own_removal() {

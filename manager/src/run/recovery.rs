@@ -1,7 +1,8 @@
 //! Disaster recovery: creates a cluster with a single manager. The state comes either from a
 //! surviving manager that has lost its quorum, or from a backup.
 
-use crate::ca::run::generate_token;
+use skep_manager_swarm::ca::run::generate_token;
+use skep_manager_swarm::data::SharedDatabases;
 use skep_proto::model::JoinToken;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -18,13 +19,13 @@ use super::config::ManagerConfig;
 use super::error::ManagerError;
 use super::manager::Manager;
 use super::manager_client::dialer_of;
-use crate::ca::run::generate_cluster;
-use crate::ca::{NodeIdentity, generate_manager};
-use crate::feature::check_level;
-use crate::membership::recovery;
-use crate::raft::{self, RaftError, RaftHome, RecoveredState};
-use crate::store::State;
-use crate::sys;
+use skep_manager_state::feature::check_level;
+use skep_manager_state::raft::{self, RaftError, RaftHome, RecoveredState};
+use skep_manager_state::store::State;
+use skep_manager_state::sys;
+use skep_manager_swarm::ca::run::generate_cluster;
+use skep_manager_swarm::ca::{NodeIdentity, generate_manager};
+use skep_manager_swarm::membership::recovery;
 
 /// Maximum time to wait for the lock on the state directory. A manager that was just stopped may
 /// still use the directory, for example to send a snapshot.
@@ -48,7 +49,7 @@ pub struct RestoreConfig {
     pub description: NodeDescription,
     /// The key that encrypts this node's own keys, if autolock is on.
     pub node_key: Option<NodeKey>,
-    /// The newest feature level that this manager supports, usually [`crate::feature::NEWEST`].
+    /// The newest feature level that this manager supports, usually [`skep_manager_state::feature::NEWEST`].
     pub newest_level: FeatureLevel,
 }
 
@@ -103,9 +104,7 @@ impl Manager {
     pub fn separate_for_trial(state: &mut State) -> Result<Vec<String>, ManagerError> {
         let spec = state.cluster().ok_or(ManagerError::NoCluster)?.spec;
         let fresh = generate_cluster(spec, sys::now()).map_err(ManagerError::Keys)?;
-        state
-            .separate(fresh, crate::store::State::writes_shared_storage, sys::now())
-            .map_err(|_| ManagerError::NoCluster)
+        state.separate(fresh, State::writes_shared_storage, sys::now()).map_err(|_| ManagerError::NoCluster)
     }
 
     /// Contacts each manager that is listed in `state`, and returns the hostnames and addresses of

@@ -34,22 +34,22 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::services::{LocalApi, ServiceSet, Services};
-use crate::access::{AccessService, TaskAccessService};
 use crate::api::{ControlService, PeerStatus};
-use crate::ca::{AuthorityService, CaService, NodeIdentity};
-use crate::dispatcher::Dispatcher;
-use crate::forward::{Forward, ForwardContext};
-use crate::group::{Leadership, Reachability};
-use crate::guard::Guard;
-use crate::history::HistoryService;
 use crate::leader::{self, lead};
-use crate::limits::TUNNEL_MESSAGE_BYTES_MAX;
-use crate::membership::MembershipService;
-use crate::net::{Dialer, Listener, NetError, NodeLinks, TlsSlot, client_config, server_config};
-use crate::raft::RaftService;
-use crate::store::Store;
-use crate::sys::Consensus;
-use crate::volumes::{VolumeAgentService, VolumeService};
+use skep_manager_platform::guard::Guard;
+use skep_manager_platform::history::HistoryService;
+use skep_manager_platform::volumes::{VolumeAgentService, VolumeService};
+use skep_manager_state::group::{Leadership, Reachability};
+use skep_manager_state::limits::TUNNEL_MESSAGE_BYTES_MAX;
+use skep_manager_state::net::{Dialer, Listener, NetError, NodeLinks, TlsSlot, client_config, server_config};
+use skep_manager_state::raft::RaftService;
+use skep_manager_state::store::Store;
+use skep_manager_state::sys::Consensus;
+use skep_manager_swarm::access::{AccessService, TaskAccessService};
+use skep_manager_swarm::ca::{AuthorityService, CaService, NodeIdentity};
+use skep_manager_swarm::dispatcher::Dispatcher;
+use skep_manager_swarm::forward::{Forward, ForwardContext};
+use skep_manager_swarm::membership::MembershipService;
 
 /// The dependencies of a manager's gRPC services.
 #[derive(Debug)]
@@ -91,15 +91,20 @@ impl ManagerServer {
         let NodeIdentity { node, certificate, key, root, .. } = identity;
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let links = NodeLinks::new(store.clone());
-        let dispatcher =
-            Dispatcher::new(store.clone(), crate::answers::stored_rules(), consensus.own_id(), leader.clone());
+        let dispatcher = Dispatcher::new(
+            store.clone(),
+            skep_manager_platform::answers::stored_rules(),
+            consensus.own_id(),
+            leader.clone(),
+        );
         let peer_status = PeerStatus { leader: leader.clone(), reachable: reachable.clone(), group: consensus.group() };
-        let images = crate::images::ImageService::new(store.view(), links.clone(), stop.clone());
+        let images = skep_manager_platform::images::ImageService::new(store.view(), links.clone(), stop.clone());
         let history = HistoryService::new(store.view(), links.clone(), stop.clone());
         let guard = Guard::new(store.view(), *node);
-        let routes = crate::routes::RouteService::new(store.view());
-        let backups = crate::backups::BackupService::new(store.view(), stop.clone()).with_links(links.clone());
-        let waker = std::sync::Arc::new(crate::sleep::StackWaker(store.view()));
+        let routes = skep_manager_platform::routes::RouteService::new(store.view());
+        let backups =
+            skep_manager_platform::backups::BackupService::new(store.view(), stop.clone()).with_links(links.clone());
+        let waker = Arc::new(skep_manager_platform::sleep::StackWaker(store.view()));
         let access = AccessService::new(store.view(), links.clone(), *node, waker, stop.clone());
         let task_access = TaskAccessService::new(store.clone(), access.clone());
         let membership = MembershipService::new(store.clone(), Arc::clone(&consensus), dialer.clone(), *node);
@@ -112,17 +117,17 @@ impl ManagerServer {
         set.add(TunnelsServer::new(access.clone()).max_decoding_message_size(TUNNEL_MESSAGE_BYTES_MAX));
         set.add(AuthorityServer::new(AuthorityService::new(store.view())));
         set.add(BackupsServer::new(backups));
-        set.add(BackupHoldersServer::new(crate::backups::HolderService(store.clone(), links.clone())));
-        set.add(BackupAgentServer::new(crate::backups::BackupAgentService::new(store.clone())));
+        set.add(BackupHoldersServer::new(skep_manager_platform::backups::HolderService(store.clone(), links.clone())));
+        set.add(BackupAgentServer::new(skep_manager_platform::backups::BackupAgentService::new(store.clone())));
         set.add(RoutesServer::new(routes.clone()));
         set.add(EdgeAgentServer::new(routes));
         set.add(RightsServer::new(guard.clone()));
         set.add(AuditIntakeServer::new(guard.clone()));
         set.add(CaServer::new(CaService::new(store.clone())));
-        set.add(CertificatesServer::new(crate::certificates::CertificateService(store.view())));
+        set.add(CertificatesServer::new(skep_manager_platform::certificates::CertificateService(store.view())));
         set.add(ControlServer::new(ControlService::new(store.view(), history.clone(), *node, peer_status)));
         set.add(DispatcherServer::new(dispatcher.clone()));
-        set.add(FollowersServer::new(crate::follow::FollowService::new(store.view(), *node)));
+        set.add(FollowersServer::new(skep_manager_platform::follow::FollowService::new(store.view(), *node)));
         set.add(HistoryServer::new(history));
         set.add(ClusterImagesServer::new(images.clone()));
         set.add(ImageAgentServer::new(images.clone()));

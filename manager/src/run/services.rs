@@ -17,9 +17,9 @@ use tonic::server::NamedService;
 use tower::Service;
 use tower::util::BoxCloneSyncService;
 
-use crate::forward::LocalCalls;
-use crate::guard::{ApiTokens, Guard};
-use crate::net::RequestHandler;
+use skep_manager_platform::guard::Guard;
+use skep_manager_state::net::RequestHandler;
+use skep_manager_swarm::forward::LocalCalls;
 
 /// All gRPC services of a manager. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -27,14 +27,6 @@ pub struct Services(pub(super) Arc<ServiceSet>);
 
 /// The cluster's API for the daemon's local socket. Calls are forwarded to the leader if necessary.
 pub type LocalApi = LocalCalls<Services>;
-
-impl LocalApi {
-    /// Returns the API tokens that this manager knows.
-    #[must_use]
-    pub fn tokens(&self) -> ApiTokens {
-        ApiTokens(self.store().view())
-    }
-}
 
 /// The server of each gRPC service, by its name.
 #[derive(Debug)]

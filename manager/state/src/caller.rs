@@ -52,26 +52,28 @@ impl ForwardedBy {
 
 /// The user who opens a tunnel, as the guard has identified it.
 #[derive(Clone, Debug)]
-pub(crate) struct ApiUser {
-    pub(crate) name: String,
-    pub(crate) is_admin: bool,
+pub struct ApiUser {
+    /// The name in the audit log.
+    pub name: String,
+    /// The user has the role admin.
+    pub is_admin: bool,
     /// The address of a remote user, or empty.
-    pub(crate) peer: String,
+    pub peer: String,
 }
 
 /// The stacks to which the guard limits a call. Empty: the caller has all stacks.
 #[derive(Clone, Debug)]
-pub(crate) struct CallerStacks(pub(crate) Vec<String>);
+pub struct CallerStacks(pub Vec<String>);
 
 impl CallerStacks {
     /// Returns whether the caller has a stack. `None` stands for everything outside of stacks.
-    pub(crate) fn cover(&self, stack: Option<&str>) -> bool {
+    pub fn cover(&self, stack: Option<&str>) -> bool {
         self.0.is_empty() || stack.is_some_and(|stack| self.0.iter().any(|own| own.eq_ignore_ascii_case(stack)))
     }
 }
 
 /// Returns whether a call has only the rights of a token or of a task.
-pub(crate) fn has_limited_rights(headers: &HeaderMap) -> bool {
+pub fn has_limited_rights(headers: &HeaderMap) -> bool {
     headers.contains_key(AUTHORIZATION) || headers.contains_key(TASK_HEADER)
 }
 
@@ -151,7 +153,7 @@ impl Caller {
     ///
     /// # Errors
     /// If the caller is not a node of this cluster.
-    pub(crate) fn require_node(self, state: &State) -> Result<CertifiedNode, CallerError> {
+    pub fn require_node(self, state: &State) -> Result<CertifiedNode, CallerError> {
         match self {
             Self::Local => Err(CallerError::NotANode),
             Self::Anonymous => Err(CallerError::Anonymous),
@@ -166,7 +168,7 @@ impl Caller {
     /// # Errors
     /// If the caller is not a node of this cluster, or if the cluster state has a different key for
     /// the node.
-    pub(crate) fn require_known_key(self, state: &State) -> Result<CertifiedNode, CallerError> {
+    pub fn require_known_key(self, state: &State) -> Result<CertifiedNode, CallerError> {
         let Self::Expired(identity) = self else { return self.require_node(state) };
         let CertifiedNode { node, key, .. } = known_node(identity, state)?;
         let there = state.node(node).ok_or(CallerError::Removed { node })?;
@@ -179,7 +181,7 @@ impl Caller {
     ///
     /// # Errors
     /// If the caller neither uses the local socket nor is a manager of this cluster.
-    pub(crate) fn require_manager(self, state: &State) -> Result<(), CallerError> {
+    pub fn require_manager(self, state: &State) -> Result<(), CallerError> {
         if self == Self::Local {
             return Ok(());
         }

@@ -44,7 +44,10 @@ pub fn proof(store: &Store, claim: Claim) -> String {
 /// Signs the statement `claim`. During a root certificate rotation, the new root signs it. The
 /// certificate chain then also leads to the old root, so nodes that trust only the old root accept
 /// the signature too.
-pub(crate) fn sign(cluster: &Cluster, claim: Claim) -> Result<String, rcgen::Error> {
+///
+/// # Errors
+/// If the stored root is damaged.
+pub fn sign(cluster: &Cluster, claim: Claim) -> Result<String, rcgen::Error> {
     let (root, epoch) = (Root::of(cluster), epoch_name(cluster.id, cluster.epoch));
     let mut params = CertificateParams::new(match claim {
         Claim::ClusterEpoch => vec![epoch],

@@ -32,7 +32,11 @@ impl<'a> Root<'a> {
         }
     }
 
-    pub(crate) fn issuer(&self) -> Result<Issuer<'static, KeyPair>, rcgen::Error> {
+    /// Returns the root as the signer of certificates.
+    ///
+    /// # Errors
+    /// If its certificate or its key is damaged.
+    pub fn issuer(&self) -> Result<Issuer<'static, KeyPair>, rcgen::Error> {
         Issuer::from_ca_cert_pem(self.certificate, KeyPair::from_pem(self.key)?)
     }
 }

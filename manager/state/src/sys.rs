@@ -73,7 +73,7 @@ pub fn random_key() -> [u8; 32] {
 /// clock, because wall-clock time includes the time when other programs run. Do not compare two
 /// values across an `await`, because the async task may move to another thread.
 #[must_use]
-pub(crate) fn thread_time() -> Duration {
+pub fn thread_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
@@ -99,7 +99,7 @@ impl StepTimer {
     }
 
     /// Returns the CPU time of the current step, and begins the next step.
-    pub(crate) fn lap(&mut self) -> Duration {
+    pub fn lap(&mut self) -> Duration {
         let (now, before) = (Instant::now(), self.used);
         let elapsed = now - std::mem::replace(&mut self.step_began, now);
         self.used = if elapsed < Self::SHORT { before + elapsed } else { thread_time() };

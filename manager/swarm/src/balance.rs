@@ -18,9 +18,12 @@ use skep_proto::model::{
     TaskStatus, UpdateState, label_of,
 };
 
+use crate::data::DataIdentities;
+use crate::data::FirstWrites;
 use crate::data::{DataView, is_tied_to_data};
+use crate::fit::NodeFit;
 use crate::fit::ResolvedAffinity;
-use crate::store::{Change, State, Transaction};
+use skep_manager_state::store::{Change, State, Transaction};
 
 /// Maximum number of moves that one call returns, because finding each move scans all nodes. A
 /// later call returns the remaining moves.
@@ -53,7 +56,7 @@ struct Share<'a> {
 const STAYS_WITH_DATA: &str = "each of its tasks stays on the node that has its data";
 
 /// Like [`obstacle`], but also knows whether the tasks have written files, and the nodes.
-pub(crate) fn obstacle_in(state: &State, service: &Service) -> Option<&'static str> {
+pub fn obstacle_in(state: &State, service: &Service) -> Option<&'static str> {
     let away = || state.away_neighbor(service).map(|_| "the daemon of a node on its networks is away; try again later");
     let bound = || state.has_local_data(service).then_some(STAYS_WITH_DATA);
     obstacle(service).or_else(bound).or_else(away)
@@ -119,7 +122,7 @@ fn stops_first(state: &State, service: &Service, task: &Task) -> bool {
 }
 
 /// Like [`moves_at_once`], but also knows the data of the tasks.
-pub(crate) fn moves_at_once_in(state: &State, service: &Service) -> usize {
+pub fn moves_at_once_in(state: &State, service: &Service) -> usize {
     let is_stopping = state.tasks_of(service.id).any(|task| task.is_live() && stops_first(state, service, task));
     if is_stopping { 1 } else { moves_at_once(service) }
 }

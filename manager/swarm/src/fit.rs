@@ -4,14 +4,16 @@
 
 use std::sync::LazyLock;
 
+use easy_ext::ext;
 use skep_proto::model::confine::{CONFINE_LABEL, FULL};
 use skep_proto::model::{
     Availability, Constraint, DesiredState, Node, NodeId, NodeRole, NodeState, Placement, Revision, Service, ServiceId,
     Slot, Task, TaskSpec,
 };
 
+use crate::data::DataBindings;
 use crate::data::DataView;
-use crate::store::{SMALL_SWARM_MAX, State};
+use skep_manager_state::store::{SMALL_SWARM_MAX, State};
 
 /// An affinity, together with the id of the service that the affinity refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,11 +28,12 @@ pub struct ResolvedAffinity<'a> {
     pub is_soft: bool,
 }
 
-impl State {
+/// The rules that say whether a task fits on a node.
+#[ext(NodeFit)]
+pub impl State {
     /// Returns the affinities of a service. An anti-affinity applies in both directions, so the
     /// result also includes other services' anti-affinities against this service.
-    #[must_use]
-    pub fn neighbors<'a>(&'a self, service: &Service, placement: &'a Placement) -> Vec<ResolvedAffinity<'a>> {
+    fn neighbors<'a>(&'a self, service: &Service, placement: &'a Placement) -> Vec<ResolvedAffinity<'a>> {
         let own = placement.affinities.iter().map(|rule| ResolvedAffinity {
             name: &rule.service,
             service: self.service_by_name(&rule.service).map(|other| other.id),
@@ -48,22 +51,19 @@ impl State {
     }
 
     /// Returns whether the tasks on the node satisfy an affinity.
-    #[must_use]
-    pub fn satisfies(&self, node: NodeId, neighbor: &ResolvedAffinity<'_>) -> bool {
+    fn satisfies(&self, node: NodeId, neighbor: &ResolvedAffinity<'_>) -> bool {
         neighbor.service.is_some_and(|other| self.usage(node).by_service.contains_key(&other)) != neighbor.is_anti
     }
 
     /// Returns whether the node satisfies all required (not soft) affinities of a revision.
-    #[must_use]
-    pub(crate) fn has_right_neighbors(&self, node: NodeId, service: &Service, revision: &Revision) -> bool {
+    fn has_right_neighbors(&self, node: NodeId, service: &Service, revision: &Revision) -> bool {
         let neighbors = self.neighbors(service, &revision.task.placement);
         neighbors.iter().all(|neighbor| neighbor.is_soft || self.satisfies(node, neighbor))
     }
 
     /// Returns whether a global service should have a task on a node, if the node is available. A task
     /// may stay if other tasks come or go, because affinities apply only when a task is placed.
-    #[must_use]
-    pub(crate) fn needs_global_task(&self, service: &Service, node: &Node) -> bool {
+    fn needs_global_task(&self, service: &Service, node: &Node) -> bool {
         let placement = &service.current().task.placement;
         let stays = |task: &Task| {
             let has_same_rules =
@@ -80,7 +80,7 @@ impl State {
     /// only drained nodes can, or if `home`, the node with the data of the task, cannot.
     ///
     /// The placement does not count, because a commit could choose it to become root on a node.
-    pub(crate) fn confinement(&self, task: &TaskSpec, home: Option<NodeId>) -> Option<&'static Constraint> {
+    fn confinement(&self, task: &TaskSpec, home: Option<NodeId>) -> Option<&'static Constraint> {
         static RULES: LazyLock<[Constraint; 2]> = LazyLock::new(|| {
             [format!("engine.labels.{CONFINE_LABEL}=={FULL}"), format!("engine.labels.{CONFINE_LABEL} exists")]
                 .map(|text| text.parse().expect("the text is a constraint"))
@@ -94,7 +94,7 @@ impl State {
     }
 
     /// Returns whether a node satisfies [`Self::confinement`] for a new task of a slot.
-    pub(crate) fn can_confine(&self, service: &Service, slot: Slot, node: &Node) -> bool {
+    fn can_confine(&self, service: &Service, slot: Slot, node: &Node) -> bool {
         let revision = service.current();
         let holds = |home| self.confinement(&revision.task, home).is_none_or(|rule| rule.holds(node));
         let ties = || DataView::of(self, service, revision).ties(slot);
@@ -103,7 +103,7 @@ impl State {
 
     /// Returns whether a node gets the addresses that confined containers must not reach. In a large
     /// swarm, the list is too long for the workers without a confined task.
-    pub(crate) fn gets_closed_nodes(&self, node: NodeId, checks_tasks: bool) -> bool {
+    fn gets_closed_nodes(&self, node: NodeId, checks_tasks: bool) -> bool {
         let is_confined = |task: &Task| {
             let revision = self.service(task.service).and_then(|service| service.revision_of(task));
             revision.is_some_and(|revision| revision.task.is_confined())
@@ -116,8 +116,7 @@ impl State {
     /// Returns how many more tasks of the `wanted` revision fit into a node's generic resources,
     /// such as GPUs. If `held` is set, the resources of one task of the `held` revision count as
     /// free.
-    #[must_use]
-    pub(crate) fn room_for_units(&self, node: &Node, wanted: &Revision, held: Option<&Revision>) -> u64 {
+    fn room_for_units(&self, node: &Node, wanted: &Revision, held: Option<&Revision>) -> u64 {
         let rooms = wanted.task.generic_reservations.iter().map(|need| {
             let used = self.usage(node.id).units.get(&need.kind.to_ascii_lowercase()).copied().unwrap_or(0);
             let mut given = held.into_iter().flat_map(|held| &held.task.generic_reservations);
@@ -129,7 +128,7 @@ impl State {
     }
 
     /// Returns whether a replica could not start again, because its nodes are down, paused or drained.
-    pub(crate) fn is_stranded(&self, service: &Service) -> bool {
+    fn is_stranded(&self, service: &Service) -> bool {
         let is_open =
             |node: &Node| node.spec.availability == Availability::Active && node.status.state != NodeState::Down;
         let has_place = || self.nodes().any(|node| is_open(node) && service.spec.task.placement.allows(node));

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use skep_proto::model::{Moment, NodeId, Service, ServiceId};
 use skep_proto::pb;
 
-use crate::store::State;
 use crate::updates::ReleaseGate;
+use skep_manager_state::store::State;
 
 /// The answers of the platform. They follow from the state and from the value itself, so the simulator can repeat them.
 pub trait PlatformRules: Debug + Send + Sync {

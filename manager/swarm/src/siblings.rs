@@ -1,16 +1,18 @@
 //! Recognizes the members of a clustered server: replicas with their own volumes, or one service for each member,
 //! such as `etcd1` to `etcd3`. Those spread like replicas, because a volume keeps a member on its first node.
 
+use crate::data::DataIdentities;
+use easy_ext::ext;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{MinAvailable, Service, ServiceId, Task, TaskState};
 
-use crate::store::{DataClaim, State};
+use skep_manager_state::store::{DataClaim, State};
 
 /// The numbers of two siblings differ by this much at most, which bounds the search.
 const DISTANCE_MAX: u32 = 8;
 
 /// Returns the other single replicas of the same stack whose names differ only in their last number.
-pub(crate) fn siblings(state: &State, service: &Service) -> Vec<ServiceId> {
+pub fn siblings(state: &State, service: &Service) -> Vec<ServiceId> {
     if !service.spec.mode.is_single() {
         return Vec::new();
     }
@@ -19,9 +21,11 @@ pub(crate) fn siblings(state: &State, service: &Service) -> Vec<ServiceId> {
     others.filter(|it| it.spec.mode.is_single() && stack_of(&it.spec.labels) == stack).map(|it| it.id).collect()
 }
 
-impl State {
+/// The rule for the members of a clustered server.
+#[ext(ClusterMembers)]
+pub impl State {
     /// Returns whether a claim is of one member of a cluster that goes on without it.
-    pub(crate) fn is_member(&self, claim: &DataClaim) -> bool {
+    fn is_member(&self, claim: &DataClaim) -> bool {
         self.claimant(claim).is_some_and(|service| {
             let runs =
                 |task: &Task| task.slot != claim.slot && task.is_live() && task.status.state == TaskState::Running;

@@ -8,10 +8,10 @@ use crate::ca::CaError;
 use crate::dispatcher::DispatchError;
 use crate::forward::ForwardError;
 use crate::membership::MembershipError;
-use crate::net::NodeFailure;
 use crate::requests::ApiError;
 use crate::requests::lookup::LookupError;
-use crate::status::{propose_code, status};
+use skep_manager_state::net::NodeFailure;
+use skep_manager_state::status::{propose_code, status};
 
 impl From<CaError> for Status {
     fn from(error: CaError) -> Self {
@@ -170,9 +170,10 @@ impl From<MembershipError> for Status {
 #[cfg(test)]
 mod tests {
     use skep_proto::model::NodeId;
+    use skep_proto::reason::Reason;
 
     use super::*;
-    use crate::caller::CallerError;
+    use skep_manager_state::caller::CallerError;
 
     #[test]
     fn grpc_error_says_that_the_caller_is_not_a_manager() {

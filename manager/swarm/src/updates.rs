@@ -4,7 +4,7 @@ use skep_proto::model::{Service, ServiceSpec, UpdateState};
 
 /// How far a release has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum TrialStage {
+pub enum TrialStage {
     /// No new task is ready. For a stack: its services still change.
     #[default]
     Before,
@@ -16,7 +16,8 @@ pub(crate) enum TrialStage {
 
 /// Whether a release may go on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum ReleaseGate {
+pub enum ReleaseGate {
+    /// Nothing holds the release.
     #[default]
     Open,
     /// The release has not passed this stage yet.
@@ -27,26 +28,26 @@ pub(crate) enum ReleaseGate {
 
 impl ReleaseGate {
     /// Returns whether the new version runs, but has not shown that it works.
-    pub(crate) fn doubts_new_version(&self) -> bool {
+    pub fn doubts_new_version(&self) -> bool {
         !matches!(self, Self::Open | Self::Held(TrialStage::Before))
     }
 }
 
 /// Returns whether the update of a service that is no job has not completed.
-pub(crate) fn is_unfinished(service: &Service) -> bool {
+pub fn is_unfinished(service: &Service) -> bool {
     let is_completed = service.update_status.as_ref().is_some_and(|status| status.state == UpdateState::Completed);
     !is_completed && !service.removing && !service.spec.mode.is_job()
 }
 
 /// Returns the spec to which an unfinished update would return, with its version.
-pub(crate) fn fallback_spec(service: &Service) -> Option<(u64, &ServiceSpec)> {
+pub fn fallback_spec(service: &Service) -> Option<(u64, &ServiceSpec)> {
     let version = is_unfinished(service).then(|| service.last_good_version()).flatten()?;
     service.past_spec(version).filter(|_| !service.has_failed_version(version)).map(|spec| (version, spec))
 }
 
 /// Returns the earlier spec, if only the routes have changed and visitors must not get the new ones yet.
 /// The first update status that is no failure ends this wait.
-pub(crate) fn spec_in_force(service: &Service) -> Option<(u64, &ServiceSpec)> {
+pub fn spec_in_force(service: &Service) -> Option<(u64, &ServiceSpec)> {
     let status = service.update_status.as_ref();
     let waits =
         status.is_none_or(|it| it.state == UpdateState::Paused && it.failure.is_some() && it.rollback.is_none());

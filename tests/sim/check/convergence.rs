@@ -1,6 +1,8 @@
 //! Checks the state of the cluster after all faults have ended and the cluster has had time to
 //! recover.
 
+use skep_manager::data::DataBindings;
+use skep_manager::data::NeededData;
 use skep_manager::data::is_tied_to_data;
 use skep_manager::store::{State, Store};
 use skep_proto::model::{

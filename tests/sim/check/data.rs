@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_manager::api::service_progress::placement_reason;
+use skep_manager::data::NeededData;
 use skep_manager::store::{Change, State};
 use skep_proto::model::data_mark::{DataContent, DataId};
 use skep_proto::model::{Availability, NodeId, Service, ServiceId, Slot, Task, TaskId, TaskState};

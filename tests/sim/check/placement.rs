@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_manager::data::DataBindings;
+use skep_manager::data::NeededData;
 use skep_manager::store::{Change, State};
 use skep_proto::model::{
     Availability, DesiredState, Mode, Moment, Node, NodeId, Revision, Service, ServiceId, Slot, Task, TaskId, TaskState,

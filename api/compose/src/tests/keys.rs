@@ -25,7 +25,8 @@ fn cache_marks_become_labels_of_the_service() {
     let table = [("", [true, false]), ("x-skep: {cache: true}", [true, true])];
     for (key, expected) in table {
         let stack = stack(&(web(&format!("volumes: ['pics:/pics', 'data:/data']\n{key}")) + volumes));
-        let is_cache = |path| skep_proto::model::cache::is_cache(&stack.service("web").labels, path);
+        let is_cache =
+            |path| skep_proto::model::settings::ServiceSettings::of(&stack.service("web").labels).is_cache(path);
         assert_eq!(["/pics", "/data"].map(is_cache), expected, "{key}");
     }
 }

@@ -21,7 +21,7 @@ mod wait;
 
 use std::sync::Arc;
 
-use skep_dashboard::list_problems;
+use skep_problems::list_problems;
 use skep_proto::model::rights::PLAN_FOR_HEADER;
 use skep_proto::pb;
 use skep_proto::pb::automation_server::{self, Automation, AutomationServer};

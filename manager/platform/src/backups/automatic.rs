@@ -12,7 +12,7 @@ use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupTargetMode};
 
 use super::targets;
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// Time between two snapshots on other nodes, while they are cheap.
 const PERIOD_MIN: Duration = Duration::from_secs(5 * 60);

@@ -7,7 +7,7 @@ use skep_proto::pb;
 use super::coverage::{covered, groups};
 use super::restored::utc_time;
 use super::{SnapshotError, lost_copies};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Maximum number of copies that a message names.
 const NAMED_MAX: usize = 5;

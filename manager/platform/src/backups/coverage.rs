@@ -4,8 +4,10 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::kept_volume::{KEPT_PATH, KEPT_SERVICE_ID, KEPT_SLOT};
+use skep_manager_swarm::data::DataIdentities;
+use skep_manager_swarm::data::GivenUpCopies;
+use skep_manager_swarm::data::LastUses;
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode};
-use skep_proto::model::cache::cache_label;
 use skep_proto::model::data::{ImageVolumeSource, image_volume_path, is_path, is_shared_filesystem, source_text};
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::mount::VolumeOptions;
@@ -19,11 +21,11 @@ use skep_proto::pb::backup_record::Record;
 use super::config_files::is_config_file;
 use super::retention::{self, KeepPlan};
 use super::{automatic, host_paths};
-use crate::data::DataView;
-use crate::data::explain::bound_data;
-use crate::data::mark_on;
-use crate::store::{Change, DataClaim, State};
-use crate::updates::fallback_spec;
+use skep_manager_state::store::{Change, DataClaim, State};
+use skep_manager_swarm::data::DataView;
+use skep_manager_swarm::data::explain::bound_data;
+use skep_manager_swarm::data::mark_on;
+use skep_manager_swarm::updates::fallback_spec;
 
 /// The name of a repository has at most this many characters of the name of its volume.
 const NAME_CHARS_MAX: usize = 100;

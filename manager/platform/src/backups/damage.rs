@@ -5,7 +5,7 @@ use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind, BackupJobPhase};
 
 use super::jobs::{self, short};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// Like [`jobs::after_report`]. Also stores the findings of the node, and tells the user of the job.
 pub(super) fn after_report(state: &State, node: NodeId, report: &pb::BackupJobReport, now: Moment) -> Vec<Change> {

@@ -10,7 +10,7 @@ use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, HolderRight};
 
 use super::may_use;
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// A node on which this label is `false` keeps no backups.
 const HOLDER_LABEL: &str = "skep.backups";

@@ -4,12 +4,12 @@
 
 use std::path::Path;
 
-use skep_proto::model::backup_policy::{PROJECT_DATA_LABEL, policy_label};
+use skep_manager_swarm::data::DataIdentities;
 use skep_proto::model::mount::clean_path;
 use skep_proto::model::{MountKind, NodeId, ServiceSpec};
 
-use crate::data::overlap::holds_state;
-use crate::store::{DataClaim, State};
+use skep_manager_state::store::{DataClaim, State};
+use skep_manager_swarm::data::overlap::holds_state;
 
 /// The folders of container engines. Monitoring tools mount them at the same place, like those of a database.
 const ENGINE_FOLDERS: [&str; 4] = ["/var/lib/docker", "/var/lib/containerd", "/var/lib/kubelet", "/var/lib/skep"];

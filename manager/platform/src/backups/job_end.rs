@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use skep_manager_swarm::data::GivenUpCopies;
 use skep_proto::model::backup_policy::split_command;
 use skep_proto::model::{Node, NodeId, NodeState};
 use skep_proto::pb::{self, BackupFailure, BackupJobKind as Kind, BackupJobPhase as Phase};
 
 use super::unattended;
-use crate::requests::Handover;
-use crate::store::State;
+use skep_manager_state::store::State;
+use skep_manager_swarm::requests::Handover;
 
 /// Why the leader ends a job.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

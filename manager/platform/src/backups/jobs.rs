@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use skep_manager_swarm::data::GivenUpCopies;
 use skep_proto::model::backup::BackupJobState;
 use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
 use skep_proto::model::{Moment, NodeId, Seed};
@@ -11,7 +12,7 @@ use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
 
 use super::job_end::JobEnd;
 use super::{rebind, results, unattended};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// The job of a user is kept for this long after its end, so that the client learns the result.
 const ENDED_KEPT: Duration = Duration::from_secs(10 * 60);

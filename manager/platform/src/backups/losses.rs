@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_manager_swarm::data::DataIdentities;
+use skep_manager_swarm::fit::NodeFit;
 use skep_proto::model::data::{image_volume_path, is_path, source_text};
 use skep_proto::model::data_mark::{DataContent, DataMark, DataMarks};
 use skep_proto::model::{Moment, Node, NodeId, NodeState, Service, Slot, Task};
@@ -9,9 +11,9 @@ use skep_proto::pb;
 
 use super::coverage::{covered, update_records};
 use super::rebind::{data_id, is_absent_from, is_dispensable};
-use crate::data::stop_task;
-use crate::requests::check_slots;
-use crate::store::{Change, DataClaim, State};
+use skep_manager_state::store::{Change, DataClaim, State};
+use skep_manager_swarm::data::stop_task;
+use skep_manager_swarm::requests::check_slots;
 
 /// The sentences about all that a restore has not brought back.
 #[derive(Debug, Default)]

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use skep_manager_swarm::data::DataIdentities;
 use skep_proto::model::data::is_path;
 use skep_proto::model::data_mark::DataId;
 use skep_proto::model::{Moment, Node, Seed};
@@ -15,7 +16,7 @@ use super::config_files::is_config_file;
 use super::coverage::late_record;
 use super::jobs::{has_open_job, put};
 use super::safety::{self, data_on};
-use crate::store::{Change, DataClaim, State};
+use skep_manager_state::store::{Change, DataClaim, State};
 
 /// Delay after each failed snapshot, times the number of failures.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -47,7 +48,7 @@ pub(super) fn new_record(state: &State, old: &DataClaim, id: DataId, copy: pb::L
 }
 
 /// Returns the changes that remember the lost copies which slots give up for these claims.
-pub(crate) fn records_for_claims(state: &State, claims: &[DataClaim]) -> Vec<Change> {
+pub fn records_for_claims(state: &State, claims: &[DataClaim]) -> Vec<Change> {
     let mut records: Vec<pb::VolumeBackup> = Vec::new();
     for new in claims {
         let Some(old) = state.claims().get(&new.source, new.slot, &new.service) else { continue };
@@ -72,7 +73,7 @@ pub(crate) fn records_for_claims(state: &State, claims: &[DataClaim]) -> Vec<Cha
 }
 
 /// Returns whether services have left the copy that a node has under this name for another one.
-pub(crate) fn is_replaced(state: &State, node: &Node, source: &str) -> bool {
+pub fn is_replaced(state: &State, node: &Node, source: &str) -> bool {
     let Some(id) = data_on(node, source) else { return false };
     let claims = || state.claims().on_source(source);
     let is_left =

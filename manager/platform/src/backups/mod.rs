@@ -67,26 +67,26 @@ mod unattended;
 
 pub(crate) use coverage::plan_notices;
 pub use holders::{former_holders, state_holder, state_lacks_holder};
-#[cfg(test)]
-pub(crate) use job_end::JobEnd;
 pub(crate) use jobs::may_use;
 pub use losses::{Losses, RestoredSwarm};
-pub(crate) use lost_copies::{is_replaced, records_for_claims};
+pub use lost_copies::{is_replaced, records_for_claims};
 pub use recovery::EmptySlot;
 pub use recovery_watch::{LostData, RecoveryStep, RecoveryWatch};
 pub use restored::{is_time_notice, snapshots_of_job, utc_time};
-pub(crate) use retention::{KeepPlan, shortening_notices};
+pub use retention::{KeepPlan, shortening_notices};
 pub use run::check_period;
-pub(crate) use run::run;
+pub use run::run;
 pub(crate) use safety::before_jobs_of;
+pub use service::link::BackupAccess;
 pub(crate) use service::link::BackupLink;
 pub use service::link::TargetAccess;
-pub(crate) use service::{BackupAgentService, BackupService, HolderService, snapshot_before_removal};
+pub use service::{BackupAgentService, BackupService, HolderService, snapshot_before_removal};
 pub(crate) use step_data::SNAPSHOT_WAIT_MAX;
+pub(crate) use step_data::StepData;
 pub use steps::{RestoreFacts, advance_jobs, after_report, cancel_restores, plan_restore, start_due_jobs};
 pub(crate) use unattended::{MANAGERS_MIN, recovery_outlook};
 
-use crate::store::ProposeError;
+use skep_manager_state::store::ProposeError;
 
 /// A call about backups that failed. Each text completes "failed to".
 #[derive(Debug, thiserror::Error)]

@@ -6,7 +6,7 @@ use skep_proto::model::NodeId;
 use skep_proto::pb;
 use skep_proto::pb::backup_record::Record;
 
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// Returns whether a volume with this source holds the files of a target.
 pub(super) fn holds(state: &State, source: &str, target: &str) -> bool {
@@ -90,9 +90,10 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::backups::tests::{add_database, lead};
+    use crate::backups::tests::lead;
     use crate::backups::{jobs, targets};
     use crate::fixture::World;
+    use crate::fixture_database::add_database;
 
     /// Returns a world whose node has found the target in the volume `db`, and has stored `db2`.
     fn world_after_a_finding() -> World {

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use skep_manager_swarm::data::DataIdentities;
+use skep_manager_swarm::data::GivenUpCopies;
 use skep_proto::model::backup_policy::CaptureMode;
 use skep_proto::model::data::image_volume_path;
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
@@ -14,9 +16,9 @@ use super::coverage::policy_at;
 use super::job_end::JobEnd;
 use super::jobs::{ended, put};
 use super::{lost_copies, safety};
-use crate::data::mark_on;
-use crate::requests::{Handover, check_room};
-use crate::store::{Change, DataClaim, State};
+use skep_manager_state::store::{Change, DataClaim, State};
+use skep_manager_swarm::data::mark_on;
+use skep_manager_swarm::requests::{Handover, check_room};
 
 pub(super) fn data_id(claim: &DataClaim) -> u64 {
     claim.mark.id.map_or(0, DataId::get)

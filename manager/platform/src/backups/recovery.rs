@@ -4,6 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skep_manager_swarm::data::DataIdentities;
+use skep_manager_swarm::data::SharedDatabases;
+use skep_manager_swarm::siblings::ClusterMembers;
 use skep_proto::model::data::source_text;
 use skep_proto::model::{Moment, Node, NodeId, NodeState, Seed, Service, ServiceId, Slot, Task, TaskState, TaskStatus};
 use skep_proto::pb;
@@ -13,9 +16,9 @@ use super::coverage::covered;
 use super::losses::is_empty;
 use super::rebind::{data_id, is_dispensable, left_behind, rebound};
 use super::restore::RestoreDraft;
-use crate::data::rebind::rebind;
-use crate::requests::{FreeDisks, lookup};
-use crate::store::{Change, DataClaim, ObservedStatus, State};
+use skep_manager_state::store::{Change, DataClaim, ObservedStatus, State};
+use skep_manager_swarm::data::rebind::rebind;
+use skep_manager_swarm::requests::{FreeDisks, lookup};
 
 /// A machine that is down or was removed. It may have been a member under several ids.
 #[derive(Debug)]

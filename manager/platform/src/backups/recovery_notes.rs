@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_common::duration::human_duration;
+use skep_manager_swarm::data::DataIdentities;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Moment, NodeState};
 use skep_proto::pb::{self, BackupJobPhase as Phase, RecoveryStage as Stage};
@@ -11,8 +12,8 @@ use skep_proto::pb::{self, BackupJobPhase as Phase, RecoveryStage as Stage};
 use super::choice::short_id;
 use super::restored::utc_time;
 use super::unattended::{Decision, Hold, LostStack, MANAGERS_MIN};
-use crate::requests::Handover;
-use crate::store::State;
+use skep_manager_state::store::State;
+use skep_manager_swarm::requests::Handover;
 
 /// An ended recovery is listed for this time.
 pub(super) const SHOWN: Duration = Duration::from_secs(3_600);

@@ -10,7 +10,7 @@ use super::recovery::{EmptySlot, LostNode, RecoveryDraft};
 use super::recovery_notes;
 use super::steps::RestoreFacts;
 use super::unattended::{Decision, LostStack, lost_stacks};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Delay after the leader's first attempt. It doubles up to about an hour.
 const RETRY_DELAY: Duration = Duration::from_secs(15);

@@ -10,7 +10,7 @@ use super::job_end::JobEnd;
 use super::jobs::ended;
 use super::schedule::check_job;
 use super::{SnapshotError, targets};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// A removal needs this many characters of an id, so that a slip finds no other snapshot.
 const ID_CHARS_MIN: usize = 8;

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_common::kept_volume::{KEPT_SERVICE, UNOWNED};
+use skep_manager_swarm::data::DataIdentities;
 use skep_proto::model::data::{image_volume_path, image_volume_source, is_path, source_text};
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Moment, Node, NodeState, Seed};
@@ -16,9 +17,9 @@ use super::jobs::{job_repository, new_job};
 use super::rebind::{arriving_slots, check_arrivals, data_id, is_dispensable, left_behind, other_data, rebound};
 use super::restored::{time_notice, utc_time};
 use super::{SnapshotError, host_paths, sources};
-use crate::data::mark_on;
-use crate::requests::{FreeDisks, Handover, check_slots, lookup};
-use crate::store::{DataClaim, State};
+use skep_manager_state::store::{DataClaim, State};
+use skep_manager_swarm::data::mark_on;
+use skep_manager_swarm::requests::{FreeDisks, Handover, check_slots, lookup};
 
 /// A request to restore, with the snapshots that the targets have.
 pub(super) struct RestoreDraft<'a> {

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use skep_common::duration::human_duration;
+use skep_manager_swarm::data::DataIdentities;
+use skep_manager_swarm::data::GivenUpCopies;
 use skep_proto::model::Moment;
 use skep_proto::pb;
 
@@ -13,7 +15,7 @@ use super::choice::short_id;
 use super::rebind::rebound;
 use super::restore::RestoreDraft;
 use crate::releases::steps::missed_steps;
-use crate::store::DataClaim;
+use skep_manager_state::store::DataClaim;
 
 /// Returns a time in Unix milliseconds as users read it.
 #[must_use]

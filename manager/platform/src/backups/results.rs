@@ -5,8 +5,8 @@ use skep_proto::model::{FeatureLevel, Moment};
 use skep_proto::pb::{self, BackupJobKind as Kind};
 
 use super::{former_holders, retry};
-use crate::feature;
-use crate::store::State;
+use skep_manager_state::feature;
+use skep_manager_state::store::State;
 
 /// The end of a job in one repository.
 struct RepositoryResult<'a> {

@@ -13,8 +13,8 @@ use skep_proto::pb;
 
 use super::coverage::CoveredCopy;
 use super::safety::{is_off, present_on};
-use crate::data::DataView;
-use crate::store::State;
+use skep_manager_state::store::State;
+use skep_manager_swarm::data::DataView;
 
 /// The `keep` in the label of each service that has one, by the name of the service.
 type WrittenKeeps = BTreeMap<String, String>;
@@ -88,7 +88,7 @@ pub(super) fn job_policy(state: &State, copy: &CoveredCopy<'_>, record: &pb::Vol
 
 /// A change of services, whose effect on the retention the user must learn.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct KeepPlan<'a> {
+pub struct KeepPlan<'a> {
     /// The new specs of the services with data.
     pub(crate) specs: &'a [&'a ServiceSpec],
     pub(crate) is_rollback: bool,
@@ -124,7 +124,7 @@ impl KeepPlan<'_> {
 }
 
 /// Names the volumes whose retention the spec that a service has just got shortens.
-pub(crate) fn shortening_notices(state: &State, service: &Service) -> Vec<String> {
+pub fn shortening_notices(state: &State, service: &Service) -> Vec<String> {
     let spec = &service.spec;
     let mounts = DataView::of_spec(state, service.id, spec).written_targets();
     let notice = |source: &str, path: &str| {

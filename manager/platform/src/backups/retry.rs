@@ -14,7 +14,7 @@ use skep_proto::pb;
 
 use super::automatic;
 use super::coverage::CoveredCopy;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Delay after the first failure. It grows fourfold, up to the period that the cost of the attempt allows.
 const RETRY_DELAY: Duration = Duration::from_secs(15);

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use crate::backups::BackupAccess;
 use skep_proto::chain::chain;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{BackupService, advance_jobs, automatic, schedule, start_due_jobs};
-use crate::store::{ProposeError, Store, Transaction};
-use crate::sys;
+use skep_manager_state::store::{ProposeError, Store, Transaction};
+use skep_manager_state::sys;
 
 /// Time between two rounds, unless a call wakes the loop.
 const ROUND_PERIOD: Duration = Duration::from_secs(1);
@@ -30,7 +31,7 @@ pub fn check_period() -> Duration {
 }
 
 /// Runs the loop until this manager loses leadership or `stop` is cancelled.
-pub(crate) async fn run(store: Store, stop: CancellationToken) {
+pub async fn run(store: Store, stop: CancellationToken) {
     // A recovery reads the targets, which must not delay the rounds.
     let service = BackupService::new(store.view(), stop.clone());
     tokio::select! {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use skep_common::kept_volume::SLOT_LABELS;
+use skep_manager_swarm::data::DataIdentities;
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, Retention};
 use skep_proto::model::data::ImageVolumeSource;
 use skep_proto::model::data_mark::DataId;
@@ -22,9 +23,10 @@ use super::jobs::{has_open_job, new_job, put};
 use super::retention::with_keep;
 use super::schedule::destination;
 use crate::backups::SNAPSHOT_WAIT_MAX;
-use crate::data::DataView;
-use crate::data::mark_on;
-use crate::store::{Change, State};
+use crate::backups::StepData;
+use skep_manager_state::store::{Change, State};
+use skep_manager_swarm::data::DataView;
+use skep_manager_swarm::data::mark_on;
 
 /// Returns the node of a record, if its last report shows the data.
 pub(super) fn present_on<'a>(state: &'a State, record: &pb::VolumeBackup) -> Option<&'a Node> {

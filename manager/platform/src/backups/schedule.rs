@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skep_manager_swarm::data::DataIdentities;
+use skep_manager_swarm::data::GivenUpCopies;
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode};
 use skep_proto::model::repository::RepositoryState;
 use skep_proto::model::{Moment, Node, NodeId, NodeState, Seed, Task};
@@ -13,7 +15,7 @@ use super::jobs::{ended, job_repository, new_job, put};
 use super::retry::{self, FAILURES_LASTING, OVERRUN_DELAY, is_due};
 use super::run::TRANSACTIONS_MAX;
 use super::{SnapshotError, automatic, holders, host_paths, lost_copies, retention, safety};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// A node gets no scheduled job while it has this many. The volume that has waited longest is next.
 const NODE_JOBS_MAX: usize = 2;

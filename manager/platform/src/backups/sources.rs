@@ -3,7 +3,7 @@
 use skep_proto::pb;
 
 use super::{SnapshotError, targets};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Returns the target of a snapshot, and with `uses_others` then the others that may have its data.
 /// Each has the id of that moment, or the empty text.

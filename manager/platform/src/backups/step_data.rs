@@ -4,13 +4,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_proto::model::backup_policy::BackupPolicy;
+use easy_ext::ext;
+use skep_manager_swarm::data::DataIdentities;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Moment, Service};
 use skep_proto::pb::{self, DependencyCondition, SnapshotCause, StackState};
 
 use crate::releases::all_dependencies;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// A restore waits this long for its safety snapshot, and then goes on without it. A job does so if the snapshot
 /// makes no progress for this long.
@@ -37,9 +38,11 @@ fn reached<'g>(
     Some(found).filter(|found| found.len() > 1 && found.iter().any(|name| has_data(name)))
 }
 
-impl State {
+/// The snapshots for which the jobs of a deploy wait.
+#[ext(StepData)]
+pub(crate) impl State {
     /// Returns the snapshots for which the tasks of a job must wait at the time `now`, if any.
-    pub(crate) fn snapshot_wait(&self, service: &Service, now: Moment) -> Option<SnapshotWait<'_>> {
+    fn snapshot_wait(&self, service: &Service, now: Moment) -> Option<SnapshotWait<'_>> {
         let run = service.job_status.as_ref()?.runs.last().filter(|run| run.is_active())?;
         let stack = stack_of(&service.spec.labels)?;
         let revision = self.stack(stack)?.1.revisions.last()?;
@@ -82,7 +85,10 @@ impl State {
         }
         (wait.until > now).then_some(wait)
     }
+}
 
+#[ext(PrivateStepData)]
+impl State {
     /// Returns the records of the volumes that a service writes, and that get snapshots in an active target.
     fn protected_data(&self, service: &Service) -> Vec<&pb::VolumeBackup> {
         let mut records = Vec::new();

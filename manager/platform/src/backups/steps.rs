@@ -8,8 +8,8 @@ use skep_proto::pb;
 
 use super::restore::RestoreDraft;
 use super::{SnapshotError, choice, damage, jobs, removal, schedule};
-use crate::requests::FreeDisks;
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
+use skep_manager_swarm::requests::FreeDisks;
 
 /// Returns one transaction for each job that can take a step. `silent` has the jobs whose nodes have ceased to report.
 #[must_use]

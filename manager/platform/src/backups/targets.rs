@@ -8,7 +8,7 @@ use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupTargetMode};
 
 use super::{SnapshotError, automatic};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// The checks must read all data of a target within this many days.
 const CHECK_DAYS_MAX: u32 = 3_650;

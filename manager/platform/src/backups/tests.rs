@@ -1,6 +1,7 @@
 //! Tests the decisions about snapshots and restores, with nodes that only report.
 
 mod automatic;
+mod causes;
 mod damage;
 mod handover;
 mod recovery;
@@ -15,50 +16,22 @@ use std::time::Duration;
 use skep_proto::model::backup_policy::POLICY_LABEL;
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::{
-    DataKind, Mount, MountKind, Node, NodeState, ServiceId, ServiceName, Slot, TaskState, UpdateState, UpdateStatus,
+    Mount, MountKind, Node, NodeState, ServiceId, ServiceName, Slot, TaskState, UpdateState, UpdateStatus,
 };
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind as Kind};
 
 use super::restore::RestoreDraft;
 use super::{KeepPlan, SnapshotError, coverage, jobs, may_use, schedule};
-use crate::data::DataView;
 use crate::fixture::{World, node_id, replicated};
-use crate::store::{Change, DataClaim};
+use crate::fixture_database::{add_database, report_volume};
+use skep_manager_state::store::{Change, DataClaim};
+use skep_manager_swarm::data::DataView;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// The records of the volumes `db` and `db2`.
 const NAMES: [&str; 2] = ["db-0000000000000001", "db2-0000000000000002"];
-
-fn report_volume(world: &mut World, node: u32, name: &str, id: u64) -> DataMark {
-    let mark = DataMark { id: DataId::new(id), generation: 0, content: DataContent::Filled };
-    let Node { id: node, status, mut description, .. } = Node::clone(world.state.node(node_id(node)).unwrap());
-    description.data.volumes.insert(name.to_owned(), DataKind::Local);
-    description.data.marks.sources.insert(name.to_owned(), mark);
-    world.apply(vec![Change::SetNodeStatus { node, status, description: Some(Box::new(description)) }]);
-    mark
-}
-
-/// Adds a target, and a service without replicas that has left files in two volumes of node 1.
-pub(crate) fn add_database(world: &mut World, policy: &str) {
-    world.create_cluster(2);
-    let target =
-        pb::BackupTarget { name: "safe".into(), location: "/safe".into(), prefix: "c".into(), ..Default::default() };
-    world.apply(vec![Change::put_backup(Record::Target(target))]);
-    let mut spec = replicated(0);
-    spec.labels.insert(POLICY_LABEL.to_owned(), policy.to_owned());
-    let mounts =
-        ["db", "db2"].map(|name| Mount { source: name.into(), target: format!("/{name}"), ..Mount::default() });
-    spec.task.container.mounts = mounts.to_vec();
-    let service = world.create(spec.clone());
-    for (id, mount) in (1..).zip(mounts) {
-        let mark = report_volume(world, 1, &mount.source, id);
-        let view = DataView::of_spec(&world.state, service, &spec);
-        let claim = DataClaim { mark, ..view.new_claim(&mount.source, &mount.target, Slot::Replica(1), node_id(1)) };
-        world.apply(vec![Change::SetDataClaims(vec![claim])]);
-    }
-}
 
 fn database(policy: &str) -> World {
     let mut world = World::new(2);
@@ -118,7 +91,7 @@ fn restore_with(
     let seed = world.seed();
     edit(&mut found.snapshots);
     let request = pb::RestoreSnapshotRequest::default();
-    let disks = &crate::requests::FreeDisks::default();
+    let disks = &skep_manager_swarm::requests::FreeDisks::default();
     RestoreDraft { state: &world.state, request: &request, found: &found, now: world.now, disks, planned: &[] }
         .plan(&[NAMES[0].into()], seed)
 }

@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use skep_common::duration::human_duration;
+use skep_manager_swarm::data::DataIdentities;
+use skep_manager_swarm::data::GivenUpCopies;
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode};
 use skep_proto::model::data::source_text;
 use skep_proto::model::stack::stack_of;
@@ -20,8 +22,8 @@ use super::coverage::{covered, is_coverable, policy_at};
 use super::rebind::is_dispensable;
 use super::recovery::{LostNode, RecoveryPlan, longest_fence};
 use super::schedule::overdue_after;
-use crate::data::DataView;
-use crate::store::{DataClaim, State};
+use skep_manager_state::store::{DataClaim, State};
+use skep_manager_swarm::data::DataView;
 
 /// With fewer managers, the loss of one leaves no leader to recover anything.
 pub(crate) const MANAGERS_MIN: usize = 3;

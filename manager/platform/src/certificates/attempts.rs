@@ -13,7 +13,7 @@ use skep_proto::pb::{AcmeAttempts, CertificateIssuers, CertificateSource, HostRe
 
 use super::error::{CertificateCallError, OrderFailure};
 use super::settings::AcmeChoice;
-use crate::store::certificates::CertificateTable;
+use skep_manager_state::store::certificates::CertificateTable;
 
 const HOUR: Duration = Duration::from_secs(3600);
 

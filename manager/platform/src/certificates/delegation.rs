@@ -12,7 +12,7 @@ use skep_proto::pb::{ChallengeZone, NameReach};
 
 use super::attempts::NameCheck;
 use crate::routes::EdgeReports;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// The answer of a resolver. Of several answers, the greatest counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

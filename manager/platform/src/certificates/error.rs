@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::store::ProposeError;
+use skep_manager_state::store::ProposeError;
 
 /// A call about certificates that failed.
 #[derive(Debug, thiserror::Error)]

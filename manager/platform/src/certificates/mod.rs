@@ -34,5 +34,5 @@ mod settings;
 mod tests;
 
 pub(crate) use error::CertificateCallError;
-pub(crate) use run::run;
-pub(crate) use service::CertificateService;
+pub use run::run;
+pub use service::CertificateService;

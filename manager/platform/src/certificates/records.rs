@@ -15,9 +15,10 @@ use skep_proto::pb::{
 
 use super::internal;
 use super::settings::AcmeChoice;
+use crate::releases::Trials;
 use crate::site_certificate;
-use crate::store::State;
-use crate::store::certificates::CertificateTable;
+use skep_manager_state::store::State;
+use skep_manager_state::store::certificates::CertificateTable;
 
 /// Maximum number of records in one change. The others follow in the next round.
 const BATCH_MAX: usize = 32;

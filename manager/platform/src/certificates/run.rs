@@ -9,6 +9,7 @@ mod transport;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::routes::EdgeAccess;
 use parking_lot::Mutex;
 use skep_common::tls::generate_key;
 use skep_proto::chain::chain;
@@ -22,9 +23,9 @@ use self::errand::HostErrand;
 use super::records::RecordPlanner;
 use super::schedule::Errands;
 use super::settings::{self, AcmeChoice};
-use crate::store::certificates::{ACME_OFF, CertificateTable};
-use crate::store::{Change, ProposeError, Store, StoreView, Topics, Transaction};
-use crate::sys::PlanningClock;
+use skep_manager_state::store::certificates::{ACME_OFF, CertificateTable};
+use skep_manager_state::store::{Change, ProposeError, Store, StoreView, Topics, Transaction};
+use skep_manager_state::sys::PlanningClock;
 
 const TOPICS: Topics = Topics { services: true, cluster: true, objects: true, ..Topics::NONE };
 
@@ -45,7 +46,7 @@ pub(super) fn default_directory() -> String {
 }
 
 /// Runs the loop until `stop` is cancelled.
-pub(crate) async fn run(store: Store, stop: CancellationToken) {
+pub async fn run(store: Store, stop: CancellationToken) {
     run_with(store, Arc::new(Mutex::new(PlanningClock::start())), stop).await;
 }
 

@@ -8,7 +8,7 @@ use skep_proto::model::Moment;
 use skep_proto::pb::{CertificateSource, HostRecord, NameReach, StoredCertificate};
 
 use super::settings::AcmeChoice;
-use crate::store::certificates::CertificateTable;
+use skep_manager_state::store::certificates::CertificateTable;
 
 /// Interval between the self-checks of a name that does not lead here.
 const CHECK_PERIOD: Duration = Duration::from_secs(15);

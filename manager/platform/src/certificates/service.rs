@@ -11,8 +11,8 @@ use tonic::{Request, Response, Status};
 use super::run::{default_directory, wait_for_edges, write};
 use super::settings::AcmeChoice;
 use super::{CertificateCallError, attempts, schedule, settings};
-use crate::store::{StoreView, Topics};
-use crate::sys;
+use skep_manager_state::store::{StoreView, Topics};
+use skep_manager_state::sys;
 
 /// After this time, a retry fails. The order goes on.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(120);
@@ -21,7 +21,7 @@ type RpcResult<T> = Result<Response<T>, Status>;
 
 /// Implements the gRPC service `Certificates`.
 #[derive(Clone, Debug)]
-pub(crate) struct CertificateService(pub(crate) StoreView);
+pub struct CertificateService(pub StoreView);
 
 impl CertificateService {
     fn on_manager<T>(&self, request: Request<T>) -> Result<T, Status> {

@@ -7,9 +7,9 @@ use skep_proto::model::text::NAME_BYTES_MAX;
 use skep_proto::pb::{AcmeAccount, AcmeSettings, CertificateIssuers, UpdateAcmeRequest};
 
 use super::CertificateCallError;
-use crate::limits::PEM_LEN_MAX;
 use crate::site_certificate::{pem_blocks, pem_text};
-use crate::store::certificates::ACME_OFF;
+use skep_manager_state::limits::PEM_LEN_MAX;
+use skep_manager_state::store::certificates::ACME_OFF;
 
 /// The chosen CA.
 #[derive(Clone, Default, PartialEq)]

@@ -15,10 +15,10 @@ use super::facts::{changes_for, may_deploy, released_at, revisions, running_comm
 use super::pause::{is_held, pause_of};
 use super::steps::restart;
 use super::{login, release, variables};
-use crate::requests::ApiError;
 use crate::stack::deploy::deploy;
 use crate::stack::{StackTransaction, recorded_specs, source_of};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
+use skep_manager_swarm::requests::ApiError;
 
 /// Returns the follower of a stack, and the entry of the stack.
 fn followed<'a>(state: &'a State, stack: &str) -> Option<(&'a pb::Follower, &'a pb::FollowedStack)> {
@@ -60,7 +60,7 @@ fn signature(state: &State, follower: &pb::Follower, entry: &pb::FollowedStack) 
 }
 
 /// Completes the request of a follower. Its client has read the repository, so nothing that it says is trusted.
-pub(crate) fn restrict(state: &State, author: &str, request: &mut pb::DeployStackRequest) {
+pub fn restrict(state: &State, author: &str, request: &mut pb::DeployStackRequest) {
     let Some(stack) = request.spec.as_mut().filter(|_| is_follower(author)) else { return };
     (request.allow_new_data, request.allow_second_writer, request.no_rollback) = (false, false, false);
     request.allow_new_data_for.clear();
@@ -87,14 +87,20 @@ pub(crate) fn restrict(state: &State, author: &str, request: &mut pb::DeployStac
 }
 
 /// Gives the routes of a follower's deploy its login. Its specs must be complete, because a label can add routes.
-pub(crate) fn add_login(state: &State, author: &str, stack: &mut pb::StackSpec) -> Result<(), ApiError> {
+///
+/// # Errors
+/// If the login cannot be added to a route.
+pub fn add_login(state: &State, author: &str, stack: &mut pb::StackSpec) -> Result<(), ApiError> {
     let Some((follower, _)) = followed(state, &stack.name).filter(|_| is_follower(author)) else { return Ok(()) };
     let added = login::add(state, follower, stack);
     added.map_err(|problem| ApiError::Stack { action: "deploy", name: stack.name.clone(), problem })
 }
 
 /// Plans a deploy. Tells a follower the way out of each problem that only an option for data would solve.
-pub(crate) fn plan(
+///
+/// # Errors
+/// If the request is not valid.
+pub fn plan(
     state: &State,
     author: &str,
     request: &pb::DeployStackRequest,
@@ -118,7 +124,7 @@ pub(crate) fn plan(
 }
 
 /// Adds to the deploy of a follower what the follower must remember.
-pub(crate) fn record(
+pub fn record(
     state: &State,
     author: &str,
     request: &pb::DeployStackRequest,
@@ -144,7 +150,7 @@ pub(crate) fn record(
 }
 
 /// Tells the user of a rollback that it pauses the follower, and which variables go back.
-pub(crate) fn explain_rollback(state: &State, stack: &str, mut planned: StackTransaction) -> StackTransaction {
+pub fn explain_rollback(state: &State, stack: &str, mut planned: StackTransaction) -> StackTransaction {
     let Some(Change::ChangeStack { change, .. }) = planned.changes.last() else { return planned };
     let (Some((follower, entry)), Some(rollback)) = (followed(state, stack), change.added.last()) else {
         return planned;
@@ -179,7 +185,7 @@ pub(crate) fn explain_rollback(state: &State, stack: &str, mut planned: StackTra
 }
 
 /// Returns the warning for a user who deploys into a preview, with the name of a service that can carry it.
-pub(crate) fn warning(state: &State, author: &str, request: &pb::DeployStackRequest) -> Option<(String, String)> {
+pub fn warning(state: &State, author: &str, request: &pb::DeployStackRequest) -> Option<(String, String)> {
     let stack = request.spec.as_ref().filter(|_| !is_follower(author))?;
     let (follower, entry) = state.preview(&stack.name).filter(|(_, entry)| !entry.preview_id.is_empty())?;
     let text = format!(
@@ -190,12 +196,15 @@ pub(crate) fn warning(state: &State, author: &str, request: &pb::DeployStackRequ
 }
 
 /// Returns whether the removal of this stack ends a follower, also if nothing was deployed yet.
-pub(crate) fn has_follower(state: &State, stack: &str) -> bool {
+pub fn has_follower(state: &State, stack: &str) -> bool {
     state.follower(stack).is_some_and(|follower| follower.name == stack && !follower.makes_previews())
 }
 
 /// Adds to the deploy, the rollback or the removal of a stack what it means for a follower.
-pub(crate) fn accompany(
+///
+/// # Errors
+/// If the follower's state does not allow the change.
+pub fn accompany(
     state: &State,
     (stack, author): (&str, &str),
     is_removal: bool,

@@ -10,7 +10,7 @@ use super::pause::pause_of;
 use super::release::wait_of;
 use super::variables::{names_in, unreleased};
 use crate::stack::{changes_since, has_tasks_of, source_of};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 pub(super) fn revisions<'a>(state: &'a State, stack: &str) -> &'a [pb::StackRevision] {
     state.stack(stack).map_or(&[][..], |(_, content)| &content.revisions)

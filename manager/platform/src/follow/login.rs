@@ -7,8 +7,8 @@ use skep_proto::pb;
 
 use super::deploys::services_in_files;
 use super::facts::owns;
-use crate::requests::owner::owner_of;
-use crate::store::{Change, State, put_login};
+use skep_manager_state::store::{Change, State, put_login};
+use skep_manager_swarm::requests::owner::owner_of;
 
 fn has_login(settings: &pb::FollowSpec) -> bool {
     !(settings.basic_auth().is_empty() && settings.forward_auth().is_empty())

@@ -17,7 +17,7 @@
 //! Read next: `settings` and `variables` (requests of users), `steps`, then `facts` (what the state says about a stack),
 //! `pause` (which commit may be deployed) and `release` (when it waits for the last one).
 
-pub(crate) mod deploys;
+pub mod deploys;
 mod facts;
 mod login;
 mod logs;
@@ -32,10 +32,10 @@ mod tests;
 mod variables;
 
 pub use release::wait_of;
-pub(crate) use service::FollowService;
+pub use service::FollowService;
 pub use settings::merged;
 
-use crate::store::ProposeError;
+use skep_manager_state::store::ProposeError;
 
 /// A call about followers that failed. Each text completes "failed to".
 #[derive(Debug, thiserror::Error)]

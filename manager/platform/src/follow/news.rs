@@ -5,7 +5,7 @@ use skep_proto::model::follow::follow_command;
 use skep_proto::pb::{self, FollowState, FollowedStack, ProblemChange};
 
 use super::facts::has_room;
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// News are dropped while so many events are not delivered. The rest of the outbox is for problems.
 const WAITING_MAX: usize = 100;

@@ -12,7 +12,7 @@ use super::FollowError;
 use super::facts::{is_replaced, newest_revision, own_revision, revisions, running_commit, service_rollback};
 use super::steps::{queue, restart};
 use crate::stack::changes_since;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// What a user has changed in a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use super::FollowError;
 use super::facts::{newest_revision, own_revision, revisions};
 use super::steps::restart;
 use crate::stack::advance;
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// A newer commit replaces a release in which no task has become ready for this time.
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);

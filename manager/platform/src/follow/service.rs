@@ -15,10 +15,10 @@ use tonic::{Request, Response, Status};
 use super::facts::{changes_ending, changes_for, shown};
 use super::logs::FollowerLogs;
 use super::{FollowError, login, news, pause, release, settings, steps, variables};
-use crate::caller::ForwardedBy;
-use crate::requests::confine::stack_mark;
-use crate::store::{CallStore, Change, Exemption, StackMasks, State, Store, StoreView};
-use crate::sys;
+use skep_manager_state::caller::ForwardedBy;
+use skep_manager_state::store::{CallStore, Change, Exemption, StackMasks, State, Store, StoreView};
+use skep_manager_state::sys;
+use skep_manager_swarm::requests::confine::stack_mark;
 
 /// A look without news is stored after this time. Until then, only the leader knows of it.
 const STORED_LOOK_PERIOD: Duration = Duration::from_secs(120);
@@ -31,7 +31,7 @@ type Planned<T> = Result<(Vec<Change>, T), FollowError>;
 
 /// Implements the gRPC service `Followers`.
 #[derive(Clone, Debug)]
-pub(crate) struct FollowService {
+pub struct FollowService {
     store: StoreView,
     own: NodeId,
     /// The time of the last look of each follower.
@@ -40,7 +40,8 @@ pub(crate) struct FollowService {
 }
 
 impl FollowService {
-    pub(crate) fn new(store: StoreView, own: NodeId) -> Self {
+    /// Creates the service of the manager with the id `own`.
+    pub fn new(store: StoreView, own: NodeId) -> Self {
         Self { store, own, looks: Arc::default(), logs: Arc::default() }
     }
 

@@ -11,7 +11,7 @@ use super::facts::{is_replaced, newest_revision};
 use super::pause::{NewSettings, queue_head, release_settings};
 use super::steps::queue;
 use super::{FollowError, login, pause, variables};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Further followers, and larger settings, are refused.
 const FOLLOWERS_MAX: usize = 200;

@@ -16,7 +16,7 @@ use super::facts::{
 use super::pause::{enforce, is_held, pause_of, queue_head};
 use super::settings::stack_for;
 use super::variables::changed_after;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// A preview goes after this time without a commit.
 pub(super) const PREVIEW_LIFE: Duration = Duration::from_secs(7 * 24 * 3600);

@@ -19,7 +19,7 @@ use super::steps::PREVIEW_LIFE;
 use super::{deploys, news, release, settings, steps};
 use crate::fixture::{World, node_id, replicated};
 use crate::stack::{deploy, rollback};
-use crate::store::{Change, StateBuilder, Store};
+use skep_manager_state::store::{Change, StateBuilder, Store};
 
 /// Something that happens between two looks.
 type Event = fn(&mut Site);

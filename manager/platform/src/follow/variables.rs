@@ -13,7 +13,7 @@ use skep_proto::pb;
 
 use super::FollowError;
 use super::facts::released_at;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// The name of the project's env file, for which all stored files count.
 const DEFAULT_FILE: &str = ".env";

@@ -7,7 +7,7 @@ use skep_proto::model::text::{NAME_BYTES_MAX, REASON_BYTES_MAX, shorten};
 use skep_proto::model::{ApiToken, ApiTokenId, Moment};
 use skep_proto::pb::{self, AuditKind, AuditRecord};
 
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Maximum number of waiting records of one kind. Further events are only counted.
 const RECORDS_MAX: usize = 256;

@@ -6,7 +6,7 @@ use skep_proto::pb::{self, AuditRecord, BackupJobKind};
 
 use super::GuardError;
 use super::scope::{Decision, Passage, Scope};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Allows a job if the caller has the stacks of all data that it reads or replaces.
 pub(super) fn check(scope: &Scope<'_>, change: &pb::BackupRecord) -> Result<(), GuardError> {

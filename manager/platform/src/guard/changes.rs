@@ -10,8 +10,8 @@ use skep_proto::pb;
 
 use super::GuardError;
 use super::scope::Scope;
-use crate::requests::owner::{OWNER_LABEL, owner_of};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
+use skep_manager_swarm::requests::owner::{OWNER_LABEL, owner_of};
 
 /// Checks all changes. `restores` says that the call can only return to stored specs.
 pub(super) fn check(scope: &Scope<'_>, changes: &[Change], restores: bool) -> Result<(), GuardError> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use skep_manager_swarm::data::LastUses;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{ApiToken, ClusterSpec, Mode, NodeId, NodeSpec, ObjectSpec, ServiceId, ServiceSpec};
 use skep_proto::pb::backup_record::Record;
@@ -9,7 +10,7 @@ use skep_proto::pb::{AuditBatch, AuditKind, AuditRecord, StackChange};
 
 use super::backlog::bounded;
 use super::changes::any_object;
-use crate::store::{Change, State, Transaction};
+use skep_manager_state::store::{Change, State, Transaction};
 
 /// Returns a record with the fields `object`, `stack` and `detail`.
 pub(super) fn describe(state: &State, changes: &[Change]) -> AuditRecord {
@@ -72,7 +73,7 @@ pub(crate) fn leader_record(state: &State, action: &str, transaction: &Transacti
 
 /// Like [`leader_record`], for a decision that its changes do not describe.
 pub(crate) fn leader_note(action: &str, object: String, stack: &str, detail: &str) -> Change {
-    by_leader(action, AuditRecord { at: crate::sys::now().0, ..about(object, Some(stack), detail) })
+    by_leader(action, AuditRecord { at: skep_manager_state::sys::now().0, ..about(object, Some(stack), detail) })
 }
 
 fn by_leader(action: &str, record: AuditRecord) -> Change {
@@ -202,7 +203,7 @@ fn certificate_part(state: &State, update: &skep_proto::pb::CertificateUpdate) -
     Some(about(format!("host {host}"), stack_of(&service.spec.labels), "new try"))
 }
 
-fn data_choice(claim: &crate::store::DataClaim) -> String {
+fn data_choice(claim: &skep_manager_state::store::DataClaim) -> String {
     let source = skep_proto::model::data::source_text(&claim.source);
     let place = if claim.hostname.is_empty() { String::new() } else { format!(" on {}", claim.hostname) };
     match claim.is_filled() {

@@ -3,8 +3,8 @@
 use skep_proto::model::api_token::BearerTokenError;
 use skep_proto::model::{Allowance, ApiRole, TaskId};
 
-use crate::limits::TOKEN_STREAMS_MAX;
-use crate::requests::lookup::LookupError;
+use skep_manager_state::limits::TOKEN_STREAMS_MAX;
+use skep_manager_swarm::requests::lookup::LookupError;
 
 /// A refusal. Each text names the missing right.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -3,7 +3,7 @@
 use skep_proto::pb;
 
 use super::scope::{Decision, Passage, Scope};
-use crate::store::StackMasks;
+use skep_manager_state::store::StackMasks;
 
 /// Refuses the stack of others. Their other names are merely not found.
 pub(super) fn history_query(scope: &Scope<'_>, query: &mut pb::HistoryQuery) -> Decision {

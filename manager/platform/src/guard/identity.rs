@@ -9,8 +9,8 @@ use skep_proto::model::token::is_same_secret;
 use skep_proto::model::{API_SOCKET_LABEL, ApiRights, ApiRole, ApiToken, ApiTokenId, BearerToken, Moment, TaskId};
 
 use super::GuardError;
-use crate::caller::Caller;
-use crate::store::State;
+use skep_manager_state::caller::Caller;
+use skep_manager_state::store::State;
 
 /// The user of a call.
 #[derive(Clone, Debug)]

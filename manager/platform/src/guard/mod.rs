@@ -53,4 +53,4 @@ pub(crate) use error::GuardError;
 pub(crate) use login::LoginError;
 pub use reports::hide_values;
 pub use service::{ApiTokens, named_object};
-pub(crate) use service::{Guard, UserCall};
+pub use service::{Guard, UserCall};

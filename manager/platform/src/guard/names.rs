@@ -9,7 +9,7 @@ use skep_proto::pb;
 
 use super::GuardError;
 use super::scope::{Decision, Filter, Passage, Scope, edited};
-use crate::requests::lookup::{self, LookupError};
+use skep_manager_swarm::requests::lookup::{self, LookupError};
 
 /// Returns the filter for the requests of an RPC, if they name services, tasks or objects.
 pub(super) fn filter(path: &str) -> Option<Filter> {

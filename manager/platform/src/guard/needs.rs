@@ -14,7 +14,7 @@ use skep_proto::model::{API_SOCKET_LABEL, Allowance, Mount, MountKind, ObjectId,
 
 use super::GuardError;
 use super::scope::Scope;
-use crate::store::Change;
+use skep_manager_state::store::Change;
 
 /// The name of a volume, as far as it is the same for all tasks.
 struct VolumePattern {

@@ -8,7 +8,7 @@ use skep_proto::model::{Object, ObjectKind, PortConfig, PublishMode, Service, Se
 
 use super::GuardError;
 use super::scope::Scope;
-use crate::store::Change;
+use skep_manager_state::store::Change;
 
 impl Scope<'_> {
     fn other_services(&self) -> impl Iterator<Item = &Service> {

@@ -7,7 +7,7 @@ use skep_proto::pb;
 
 use super::scope::{Decision, Passage, Scope};
 use crate::routes::PauseTarget;
-use crate::store::Change;
+use skep_manager_state::store::Change;
 
 impl Scope<'_> {
     /// Returns the exceptions that the routes of a spec need. `changes` may create their secrets.

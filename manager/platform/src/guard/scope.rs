@@ -23,9 +23,9 @@ pub(super) use super::images::{listed_image, repository, shared_image};
 pub(super) use super::reports::{created, plan, progress, rebound, stack_progress};
 use super::reports::{of_service, of_stack};
 pub(super) use super::routes::{listed_routes, paused_ref, request_records, route_logs};
-use crate::requests::lookup;
-use crate::requests::owner::owner_of;
-use crate::store::State;
+use skep_manager_state::store::State;
+use skep_manager_swarm::requests::lookup;
+use skep_manager_swarm::requests::owner::owner_of;
 
 /// The rights of a caller, and the state in which they are checked.
 pub(super) struct Scope<'a> {

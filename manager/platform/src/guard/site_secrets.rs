@@ -10,7 +10,7 @@ use skep_proto::model::{Moment, ObjectKind};
 use skep_proto::pb;
 
 use crate::site_certificate;
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum SecretUse<'a> {

@@ -9,7 +9,7 @@ use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
 use skep_proto::model::{Moment, Node, NodeState, Object, ObjectContent, ObjectKind, Service, Slot, TaskState};
 use skep_proto::pb::{self, DiaryEntry, DiaryKind, StackOrigin, StackState};
 
-use crate::store::{ChangedObjects, State};
+use skep_manager_state::store::{ChangedObjects, State};
 
 /// The facts that the state still has are written again after this time, so that they do not expire.
 const REPEAT_MS: u64 = 7 * DAY_MS;

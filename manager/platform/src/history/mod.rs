@@ -19,4 +19,4 @@ mod timeline;
 
 pub use facts::{DiaryKeeper, problem_entry};
 pub(crate) use selection::HistoryError;
-pub(crate) use service::{HistoryService, LogSelection};
+pub use service::{HistoryService, LogSelection};

@@ -9,9 +9,9 @@ use skep_proto::model::route::plain_host;
 use skep_proto::model::{Moment, NodeId, ObjectKind, Service, Task};
 use skep_proto::pb::{self, HistorySelector, HistoryTopic};
 
-use crate::caller::CallerStacks;
-use crate::requests::lookup::{self, LookupError};
-use crate::store::State;
+use skep_manager_state::caller::CallerStacks;
+use skep_manager_state::store::State;
+use skep_manager_swarm::requests::lookup::{self, LookupError};
 
 /// A larger query is refused.
 const REFS_MAX: usize = 1_000;
@@ -22,7 +22,7 @@ const POINTS_MAX: u64 = 500;
 
 /// The reason why a question about the past has no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum HistoryError {
+pub enum HistoryError {
     #[error("read the history: {0}")]
     Invalid(String),
     #[error(

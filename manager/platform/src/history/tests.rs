@@ -11,7 +11,7 @@ use super::selection::HistoryPlan;
 use super::timeline::MergedDiary;
 use super::{DiaryKeeper, HistoryError, problem_entry};
 use crate::fixture::{World, replicated};
-use crate::store::{Change, ChangedObjects};
+use skep_manager_state::store::{Change, ChangedObjects};
 
 fn entry(kind: DiaryKind, subject: &str, minute: u64) -> DiaryEntry {
     let (subject, text) = (subject.to_owned(), subject.to_owned());

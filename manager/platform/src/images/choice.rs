@@ -8,8 +8,8 @@ use skep_proto::model::{NodeId, NodeRole};
 use skep_proto::pb::{self, ImageOrigin};
 
 use super::records::pinned;
-use crate::data::explain::name_of;
-use crate::store::State;
+use skep_manager_state::store::State;
+use skep_manager_swarm::data::explain::name_of;
 
 /// An image that a name can mean.
 #[derive(Clone, Debug, PartialEq)]

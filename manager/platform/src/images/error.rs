@@ -3,7 +3,7 @@
 use skep_image_reference::InvalidReference;
 use skep_proto::model::id::ParseIdError;
 
-use crate::store::ProposeError;
+use skep_manager_state::store::ProposeError;
 
 /// A failed call about an image of the cluster.
 #[derive(Debug, thiserror::Error)]

@@ -10,7 +10,7 @@ use skep_proto::pb::{self, ImageOrigin, ImageScope};
 use super::choice::{self, ImageCandidate};
 use super::owners::{self, ImageUser};
 use super::{ClusterImageError, records};
-use crate::store::ProposeError;
+use skep_manager_state::store::ProposeError;
 
 /// When an image counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use skep_proto::pb::{self, ImageOrigin};
 
 use super::records;
 use super::usage::{keys_in, keys_of};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// A node reads a name with this many hex digits as the start of an image id.
 const ID_DIGITS_MIN: usize = 2;

@@ -10,9 +10,9 @@ use skep_proto::pb::{self, ImageOrigin};
 use super::usage::{GRACE, keys_in, keys_of};
 use super::{ClusterImageError, owners};
 use crate::answers::transfer_address;
-use crate::data::explain::name_of;
-use crate::limits::IMAGE_BLOBS_MAX;
-use crate::store::{Change, State};
+use skep_manager_state::limits::IMAGE_BLOBS_MAX;
+use skep_manager_state::store::{Change, State};
+use skep_manager_swarm::data::explain::name_of;
 
 /// Number of nodes that store each image.
 pub(crate) const COPIES: usize = 2;

@@ -7,7 +7,7 @@ use skep_proto::pb;
 
 use super::owners::{self, ImageUser};
 use super::{ClusterImageError, records, usage};
-use crate::store::{Change, ProposeError};
+use skep_manager_state::store::{Change, ProposeError};
 
 /// The result of a removal.
 #[derive(Debug, Default)]

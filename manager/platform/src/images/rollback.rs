@@ -8,7 +8,7 @@ use skep_proto::model::{ContainerSpec, Moment, ObjectId};
 use skep_proto::pb::{self, ImageOrigin};
 
 use super::{owners, records};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// Returns the changes that make the names of a stack's builds mean the images of these containers.
 pub(crate) fn restore_names<'c>(

@@ -10,7 +10,7 @@ use super::meaning::NameLookup;
 use super::owners::ImageUser;
 use super::{records, removal, usage};
 use crate::fixture::{World, node_id, replicated};
-use crate::store::Change;
+use skep_manager_state::store::Change;
 
 fn digest(number: u128) -> String {
     format!("sha256:{number:064}")

@@ -14,7 +14,7 @@ use super::choice::is_in_repository;
 use super::owners::origin;
 use super::records::all;
 use super::removal::ImageRemoval;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// An image stays this long without a user, because its service or its index is stored after it.
 pub(crate) const GRACE: Duration = Duration::from_secs(3_600);

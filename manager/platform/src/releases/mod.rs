@@ -19,9 +19,11 @@ mod traffic;
 mod trials;
 
 pub(crate) use reach::{all_dependencies, dependents, shares_source};
-pub(crate) use rollback::checked_rollback;
+pub use rollback::checked_rollback;
 pub(crate) use significance::{RequestCounts, fisher};
-pub(crate) use traffic::{TrafficHistory, path_key};
+pub use symptoms::Symptoms;
+pub use traffic::{TrafficHistory, path_key};
 #[cfg(test)]
 pub(crate) use trials::Trial;
-pub(crate) use trials::{Finding, Findings, TrialWait, program_number, release_version, runs_earlier_program};
+pub(crate) use trials::Trials;
+pub use trials::{Finding, Findings, TrialWait, program_number, release_version, runs_earlier_program};

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_manager_swarm::data::DataIdentities;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{JobRun, Moment, RunState, Service};
 use skep_proto::pb;
 
 use crate::releases::all_dependencies;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Returns the names of the steps in a graph of dependencies.
 pub(crate) fn step_names(graph: &[pb::ServiceDependencies]) -> BTreeSet<&str> {

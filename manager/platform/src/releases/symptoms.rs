@@ -3,12 +3,13 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use easy_ext::ext;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Moment, Service, TaskState};
 use skep_proto::pb::{self, StackOrigin, StackState, SymptomKind};
 
 use super::TrafficHistory;
-use crate::store::{LeaderState, State};
+use skep_manager_state::store::{LeaderState, State};
 
 /// Two crashes are a symptom unless more time lies between them.
 const CRASH_GAP_MAX: Duration = Duration::from_secs(30 * 60);
@@ -26,9 +27,11 @@ fn crash_series(times: &[Moment], now: Moment) -> Option<&[Moment]> {
     (now < *series.last()? + CRASHES_SHOWN_MIN.max(2 * gap)).then_some(series)
 }
 
-impl State {
+/// The faults that the tasks of services show.
+#[ext(Symptoms)]
+pub impl State {
     /// Returns the symptoms of a service that is no job.
-    pub(crate) fn symptoms(
+    fn symptoms(
         &self,
         service: &Service,
         (leader, traffic): (&LeaderState, &TrafficHistory),
@@ -59,30 +62,15 @@ impl State {
     }
 
     /// Returns whether the tasks of a service keep crashing, and have begun that at the latest soon after its last change.
-    pub(crate) fn crashes_since_change(&self, service: &Service, now: Moment) -> bool {
+    fn crashes_since_change(&self, service: &Service, now: Moment) -> bool {
         let changed_at = service.history.changed_at.unwrap_or(service.meta.created_at);
         !service.spec.mode.is_job()
             && self.crashes(service, now).is_some_and(|(_, began)| began < changed_at + SUSPECT_TIME_MAX)
     }
 
-    /// Returns the number of recent crashes of the current tasks, and the time at which the crashes began.
-    fn crashes(&self, service: &Service, now: Moment) -> Option<(u64, Moment)> {
-        // An orphaned task has only lost its node.
-        let has_crashed = |state| matches!(state, TaskState::Failed | TaskState::Rejected);
-        let times = |only_current: bool| {
-            let failed = self.tasks_of(service.id).filter(|task| has_crashed(task.status.state));
-            let wanted = failed.filter(|task| !only_current || service.revision_of(task) == Some(service.current()));
-            let mut times = Vec::from_iter(wanted.map(|task| task.status.applied_at));
-            times.sort();
-            times
-        };
-        let count = crash_series(&times(true), now)?.len() as u64;
-        Some((count, *crash_series(&times(false), now)?.first()?))
-    }
-
     /// Names the last release before a fault of a service, with the command that undoes it, if the fault has begun
     /// soon after it. `concerns` says whether a revision can be the cause.
-    pub(super) fn undo_advice(
+    fn undo_advice(
         &self,
         service: &Service,
         began: Moment,
@@ -107,6 +95,24 @@ impl State {
         let is_release = service.previous_spec.as_ref()?.task != service.spec.task && service.rollback().is_none();
         (is_release && is_suspect(service.history.changed_at?))
             .then(|| format!("this began after version {version}, which `skep service rollback {name}` undoes"))
+    }
+}
+
+#[ext(PrivateSymptoms)]
+impl State {
+    /// Returns the number of recent crashes of the current tasks, and the time at which the crashes began.
+    fn crashes(&self, service: &Service, now: Moment) -> Option<(u64, Moment)> {
+        // An orphaned task has only lost its node.
+        let has_crashed = |state| matches!(state, TaskState::Failed | TaskState::Rejected);
+        let times = |only_current: bool| {
+            let failed = self.tasks_of(service.id).filter(|task| has_crashed(task.status.state));
+            let wanted = failed.filter(|task| !only_current || service.revision_of(task) == Some(service.current()));
+            let mut times = Vec::from_iter(wanted.map(|task| task.status.applied_at));
+            times.sort();
+            times
+        };
+        let count = crash_series(&times(true), now)?.len() as u64;
+        Some((count, *crash_series(&times(false), now)?.first()?))
     }
 }
 

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use crate::releases::Symptoms;
 use skep_common::request_path::path_pattern;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::text::shorten;
@@ -12,7 +13,7 @@ use skep_proto::pb;
 
 use super::RequestCounts;
 use super::paths::PathWatch;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Time between two points of a history.
 const STEP_MS: u64 = 10_000;
@@ -38,7 +39,7 @@ const NOTE_LIFE: Duration = Duration::from_secs(60);
 const PATH_BYTES_MAX: usize = 120;
 
 /// Returns the name of the requests that the same code answers, such as `POST shop.example.com/orders/*`.
-pub(crate) fn path_key(route: &pb::HttpRoute, record: &pb::RequestRecord) -> String {
+pub fn path_key(route: &pb::HttpRoute, record: &pb::RequestRecord) -> String {
     let key = format!("{} {}{}", record.method, route.host, path_pattern(&record.path));
     shorten(&key, PATH_BYTES_MAX).replace(char::is_control, " ")
 }
@@ -57,7 +58,7 @@ fn route_name(key: &str) -> String {
 
 /// The history of each service by its name, and of each route by its [`route_name`]. A step without requests has no point.
 #[derive(Debug, Default)]
-pub(crate) struct TrafficHistory {
+pub struct TrafficHistory {
     /// The last counters of each node.
     counters: BTreeMap<NodeId, BTreeMap<String, pb::ServiceTraffic>>,
     services: BTreeMap<String, VecDeque<pb::TrafficPoint>>,
@@ -155,7 +156,7 @@ impl TrafficHistory {
     }
 
     /// Gives a route that is ready its problem.
-    pub(crate) fn add_trouble(&self, state: &State, entry: &mut pb::RouteEntry, now: Moment) {
+    pub fn add_trouble(&self, state: &State, entry: &mut pb::RouteEntry, now: Moment) {
         let is_served = entry.state() == pb::RouteState::Ready && entry.pause.is_none();
         let served = state.service_by_name(&entry.service).zip(entry.route.as_ref()).filter(|_| is_served);
         if let Some(trouble) = served.and_then(|(service, route)| self.trouble(state, service, route, now)) {

@@ -7,14 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::updates::{ReleaseGate, TrialStage, fallback_spec, is_unfinished, spec_in_force};
+use easy_ext::ext;
+use skep_manager_swarm::updates::{ReleaseGate, TrialStage, fallback_spec, is_unfinished, spec_in_force};
 use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{
     FailureAction, Moment, Service, ServiceId, ServiceSpec, SpecOutcome, Task, TaskSpec, UpdateState,
 };
 use skep_proto::pb::{HttpRoute, RouteTls, StackState};
 
-use crate::store::{Release, State, is_ready};
+use skep_manager_state::store::{Release, State, is_ready};
 
 /// The clocks of a node and of the leader may differ by this time.
 const CLOCK_MARGIN: Duration = Duration::from_secs(1);
@@ -28,9 +29,10 @@ pub(crate) struct Trial {
 
 /// What a release waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TrialWait {
+pub enum TrialWait {
     /// The answers of the old version.
     Baseline,
+    /// The answers to the probes of the new version.
     Probe,
     /// The end of the old tasks behind a proxy.
     OldTasks,
@@ -42,21 +44,23 @@ pub(crate) enum TrialWait {
     Visitors,
     /// Further requests, after some have failed.
     Failures,
+    /// The end of a request that is slow so far.
     SlowRequest,
 }
 
 /// What requests have shown about a release.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Finding {
+pub enum Finding {
     /// The release may leave this stage.
     Passed(TrialStage),
+    /// Nothing is decided yet.
     Waiting(TrialWait),
     /// The text names the requests that have failed.
     Failed(String),
 }
 
 /// The findings on the current trials.
-pub(crate) type Findings = BTreeMap<Release, Finding>;
+pub type Findings = BTreeMap<Release, Finding>;
 
 fn gate_of(trial: Option<Trial>, findings: &Findings, ignores_failures: bool) -> ReleaseGate {
     let Some(trial) = trial.filter(|_| !ignores_failures) else { return ReleaseGate::Open };
@@ -74,19 +78,19 @@ fn is_same_program(one: &TaskSpec, other: &TaskSpec) -> bool {
 }
 
 /// Returns whether a task has another program than the current spec.
-pub(crate) fn runs_earlier_program(service: &Service, task: &Task) -> bool {
+pub fn runs_earlier_program(service: &Service, task: &Task) -> bool {
     task.spec_version != service.spec_version
         && service.revision_of(task).is_some_and(|revision| !is_same_program(&revision.task, &service.spec.task))
 }
 
 /// Returns the number of a program: the oldest spec version with it that the service still keeps.
-pub(crate) fn program_number(service: &Service, program: &TaskSpec) -> u64 {
+pub fn program_number(service: &Service, program: &TaskSpec) -> u64 {
     let oldest = service.revisions.iter().find(|(_, revision)| is_same_program(&revision.task, program));
     oldest.map_or(service.spec_version, |(version, _)| *version)
 }
 
 /// Returns the spec version with which the current release began. Scaling does not change it.
-pub(crate) fn release_version(service: &Service) -> u64 {
+pub fn release_version(service: &Service) -> u64 {
     let same = service.history.past.iter().rev().take_while(|record| {
         record.outcome == SpecOutcome::Unfinished
             && (&record.spec.task, &record.spec.routes) == (&service.spec.task, &service.spec.routes)
@@ -94,9 +98,11 @@ pub(crate) fn release_version(service: &Service) -> u64 {
     same.last().map_or(service.spec_version, |record| record.spec_version)
 }
 
-impl State {
+/// The releases that requests judge.
+#[ext(Trials)]
+pub(crate) impl State {
     /// Returns the routes of all services, and the earlier routes whose certificates an update still needs.
-    pub(crate) fn routes_in_use(&self) -> impl Iterator<Item = (&Service, &HttpRoute)> {
+    fn routes_in_use(&self) -> impl Iterator<Item = (&Service, &HttpRoute)> {
         let earlier = self.routed_services().filter_map(|service| Some((service, fallback_spec(service)?.1)));
         let earlier = earlier.flat_map(|(service, spec)| spec.routes.iter().map(move |route| (service, route)));
         let is_dropped = |(service, old): &(&Service, &HttpRoute)| {
@@ -108,7 +114,7 @@ impl State {
     }
 
     /// Returns all unfinished releases that have routes. A rollback is not judged.
-    pub(crate) fn trials(&self) -> Vec<Trial> {
+    fn trials(&self) -> Vec<Trial> {
         let stacks: BTreeSet<String> =
             self.routed_services().filter_map(|it| stack_of(&it.spec.labels)).map(str::to_ascii_lowercase).collect();
         let in_stacks = stacks.iter().flat_map(|name| self.services_of_stack(name)).map(|service| &**service);
@@ -118,7 +124,7 @@ impl State {
     }
 
     /// Returns whether the update of a service may go on.
-    pub(crate) fn service_gate(&self, service: &Service, findings: &Findings) -> ReleaseGate {
+    fn service_gate(&self, service: &Service, findings: &Findings) -> ReleaseGate {
         if self.routed.is_empty() || !is_unfinished(service) {
             return ReleaseGate::Open;
         }
@@ -134,7 +140,7 @@ impl State {
     }
 
     /// Returns whether the newest revision of a stack may complete.
-    pub(crate) fn stack_gate(&self, name: &str, findings: &Findings) -> ReleaseGate {
+    fn stack_gate(&self, name: &str, findings: &Findings) -> ReleaseGate {
         let Some((_, stack)) = self.stack(name) else { return ReleaseGate::Open };
         let mut changed = self.watched(stack).filter(|service| !service.spec.mode.is_job()).peekable();
         let ignores = changed.peek().is_some() && changed.all(ignores_failures);
@@ -147,12 +153,12 @@ impl State {
     }
 
     /// Returns whether requests judge an update of a service that has not failed.
-    pub(crate) fn is_on_trial(&self, service: &Service) -> bool {
+    fn is_on_trial(&self, service: &Service) -> bool {
         service.update_status.as_ref().is_none_or(|it| it.failure.is_none()) && self.service_trial(service).is_some()
     }
 
     /// Returns the times at which a service may have answered with code that was undone or is new, or not at all.
-    pub(crate) fn times_of_other_code(&self, service: &Service) -> Vec<Range<Moment>> {
+    fn times_of_other_code(&self, service: &Service) -> Vec<Range<Moment>> {
         let mut times = Vec::new();
         let old = &fallback_spec(service).map_or(&service.spec, |(_, spec)| spec).task;
         let tasks = || self.tasks_of(service.id);
@@ -174,16 +180,19 @@ impl State {
     }
 
     /// Returns whether the stack of a service holds back its update.
-    pub(crate) fn is_update_deferred(&self, service: &Service) -> bool {
+    fn is_update_deferred(&self, service: &Service) -> bool {
         self.stack_of_service(service).is_some_and(|stack| stack.jobs_before_update_of(service.id).is_some())
     }
 
     /// Returns the services that the newest revision of a stack changes.
-    pub(crate) fn watched<'a>(&'a self, stack: &'a StackContent) -> impl Iterator<Item = &'a Service> {
+    fn watched<'a>(&'a self, stack: &'a StackContent) -> impl Iterator<Item = &'a Service> {
         let ids = stack.rollout.watched.iter().filter_map(|id| ServiceId::from_bytes(id).ok());
         ids.filter_map(|id| self.service(id)).map(|service| &**service).filter(|service| !service.removing)
     }
+}
 
+#[ext(PrivateTrials)]
+impl State {
     fn stack_has_routes(&self, name: &str) -> bool {
         self.services_of_stack(name).any(|service| self.routed.contains(&service.id))
     }

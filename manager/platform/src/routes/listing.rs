@@ -10,13 +10,13 @@ use skep_proto::pb::{self, RouteState, RouteTls};
 use super::table::{RouteOffer, chosen_routes, is_stopped, item_keys, serving_tasks, stand_in};
 use super::versions::{has_ready_newest, route_for};
 use crate::routes::{EdgeReports, RouteTable};
-use crate::store::State;
-use crate::updates::{fallback_spec, spec_in_force};
+use skep_manager_state::store::State;
+use skep_manager_swarm::updates::{fallback_spec, spec_in_force};
 
 /// The words of a user name no route.
 #[derive(Debug, thiserror::Error)]
 #[error("find a route for {0}; see `skep route ls`")]
-pub(crate) struct UnknownRoute(pub(super) String);
+pub struct UnknownRoute(pub(super) String);
 
 /// Returns whether one of the words names the service or its stack.
 pub(super) fn names_service(words: &[String], service: &Service) -> bool {
@@ -40,7 +40,8 @@ pub(super) fn selected<'a>(state: &'a State, words: &[String]) -> Vec<(&'a Servi
 }
 
 /// The knowledge of the leader about the routes.
-pub(crate) struct RouteListing<'a> {
+#[derive(Debug)]
+pub struct RouteListing<'a> {
     state: &'a State,
     table: &'a RouteTable,
     reports: &'a EdgeReports,
@@ -62,7 +63,8 @@ impl RouteObstacle {
 }
 
 impl<'a> RouteListing<'a> {
-    pub(crate) fn new(state: &'a State, table: &'a RouteTable, reports: &'a EdgeReports) -> Self {
+    /// Prepares the listing of this table.
+    pub fn new(state: &'a State, table: &'a RouteTable, reports: &'a EdgeReports) -> Self {
         Self { state, table, reports, chosen: chosen_routes(state) }
     }
 
@@ -72,7 +74,7 @@ impl<'a> RouteListing<'a> {
     }
 
     /// Describes the routes of a service.
-    pub(crate) fn entries_of(&self, service: &Service, now: Moment) -> Vec<pb::RouteEntry> {
+    pub fn entries_of(&self, service: &Service, now: Moment) -> Vec<pb::RouteEntry> {
         self.describe(service.spec.routes.iter().map(|route| (service, route)).collect(), now)
     }
 

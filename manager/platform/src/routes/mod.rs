@@ -28,9 +28,10 @@ mod service;
 pub(crate) mod table;
 mod versions;
 
-pub(crate) use listing::{RouteListing, UnknownRoute};
+pub use listing::{RouteListing, UnknownRoute};
 pub(crate) use pause::{PauseError, PauseTarget};
+pub use run::edges::EdgeAccess;
 pub use run::edges::rule_changes;
-pub(crate) use run::edges::{EdgeBoard, EdgeReports, OpenQuestion, RouteTable};
-pub(crate) use run::run;
-pub(crate) use service::RouteService;
+pub use run::edges::{EdgeBoard, EdgeReports, OpenQuestion, RouteTable};
+pub use run::run;
+pub use service::RouteService;

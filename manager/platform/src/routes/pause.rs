@@ -9,9 +9,10 @@ use skep_proto::model::{Moment, NodeId, NodeState, Service};
 use skep_proto::pb::edge_item::Item;
 use skep_proto::pb::{self, RouteState};
 
-use crate::limits::{PAUSE_PAGE_BYTES_MAX, STACK_PAUSES_BYTES_MAX};
+use crate::releases::Trials;
 use crate::routes::EdgeReports;
-use crate::store::{Change, State};
+use skep_manager_state::limits::{PAUSE_PAGE_BYTES_MAX, STACK_PAUSES_BYTES_MAX};
+use skep_manager_state::store::{Change, State};
 
 const PAGE_KIB_MAX: usize = PAUSE_PAGE_BYTES_MAX >> 10;
 

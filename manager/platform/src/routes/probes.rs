@@ -8,7 +8,7 @@ use skep_proto::model::{NodeId, NodeState, Service, ServiceId, ServiceSpec, Task
 use skep_proto::pb::{self, ProbeFailure, RouteTls};
 
 use crate::routes::table::port_in;
-use crate::store::{State, is_ready};
+use skep_manager_state::store::{State, is_ready};
 
 /// A route that is slower before the change counts as broken.
 pub(super) const EARLIER_LIMIT: Duration = Duration::from_secs(3);

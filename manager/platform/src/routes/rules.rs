@@ -5,11 +5,11 @@ use skep_proto::model::ServiceSpec;
 use skep_proto::model::stack::stack_of;
 use skep_proto::pb::{self, Zeros};
 
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Keeps the routes that an update leaves out, and returns a warning. A client of an earlier release
 /// drops them when it reads the spec.
-pub(crate) fn keep_omitted(state: &State, spec: &mut pb::ServiceSpec, zeros: Zeros) -> Option<String> {
+pub fn keep_omitted(state: &State, spec: &mut pb::ServiceSpec, zeros: Zeros) -> Option<String> {
     let live = state.service_by_name(&spec.name).filter(|_| zeros == Zeros::Unspecified && spec.routes.is_empty())?;
     spec.routes.extend(live.spec.routes.iter().filter(|route| !route.from_label).cloned());
     let warning = "the request has no routes, so the service keeps its own; to remove them, set `zeros` in the request";
@@ -33,13 +33,13 @@ pub(crate) fn lost_rules(before: &ServiceSpec, after: &[&ServiceSpec]) -> Vec<St
 }
 
 /// Returns the warnings of [`lost_rules`] for the last change of a service.
-pub(crate) fn just_lost_rules(state: &State, name: &str) -> Vec<String> {
+pub fn just_lost_rules(state: &State, name: &str) -> Vec<String> {
     let Some(service) = state.service_by_name(name) else { return Vec::new() };
     service.previous_spec.as_ref().map(|before| lost_rules(before, &[&service.spec])).unwrap_or_default()
 }
 
 /// Returns a warning if a service gets other tasks while a release has left the routes of its stack broken.
-pub(crate) fn unjudged_update(state: &State, spec: &ServiceSpec) -> Option<String> {
+pub fn unjudged_update(state: &State, spec: &ServiceSpec) -> Option<String> {
     state.service_by_name(spec.name.as_str()).filter(|live| live.spec.task != spec.task)?;
     let stack = stack_of(&spec.labels).filter(|stack| state.has_broken_routes(stack))?;
     Some(format!(

@@ -17,8 +17,9 @@ use super::pause::with_pauses;
 use super::table::{items, successor};
 use crate::edge_identity::edge_identity;
 use crate::releases::Findings;
-use crate::store::{State, Store, Topics, update_pause};
-use crate::sys;
+use crate::routes::EdgeAccess;
+use skep_manager_state::store::{State, Store, Topics, update_pause};
+use skep_manager_state::sys;
 
 /// After each round, the loop pauses for its processor time multiplied by this factor.
 const PAUSE_FACTOR: u32 = 4;
@@ -36,7 +37,7 @@ impl IdentityCache {
 }
 
 /// Runs the loop until `stop` is cancelled, and then ends the streams of the nodes.
-pub(crate) async fn run(store: Store, stop: CancellationToken) {
+pub async fn run(store: Store, stop: CancellationToken) {
     let loops =
         join4(publish(&store), judge::run(&store), watch::count_requests(&store), watch::probe_broken_routes(&store));
     stop.run_until_cancelled(loops).await;

@@ -13,11 +13,11 @@ use super::versions::{ServiceVersions, VersionedRoute, has_ready_newest, route_f
 use crate::releases::runs_earlier_program;
 use crate::routes::RouteTable;
 use crate::routes::rules::access_rules;
-use crate::store::{State, is_ready};
-use crate::updates::fallback_spec;
+use skep_manager_state::store::{State, is_ready};
+use skep_manager_swarm::updates::fallback_spec;
 
 /// A route of a service. `spec` is its current spec, or the previous one.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct RouteOffer<'a> {
     pub(crate) service: &'a Service,
     spec: &'a ServiceSpec,

@@ -11,8 +11,8 @@ use skep_proto::pb::{self, HttpRoute};
 
 use super::table::{earlier_version, port_in, target};
 use crate::releases::{program_number, release_version, runs_earlier_program};
-use crate::store::{State, is_ready};
-use crate::updates::{fallback_spec, spec_in_force};
+use skep_manager_state::store::{State, is_ready};
+use skep_manager_swarm::updates::{fallback_spec, spec_in_force};
 
 /// Returns the route of a spec that gets the requests for the host and the path of `place`.
 pub(super) fn route_for<'a>(spec: &'a ServiceSpec, place: &HttpRoute) -> Option<&'a HttpRoute> {

@@ -5,6 +5,8 @@
 mod rules;
 mod service;
 
+pub use rules::SleepRules;
 pub(crate) use rules::sleep_time;
 pub(crate) use service::StackUses;
+pub use service::StackWaking;
 pub use service::{StackUse, StackWaker};

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use easy_ext::ext;
+use skep_manager_swarm::fit::NodeFit;
 use skep_proto::model::network::overlays;
 use skep_proto::model::settings::TimeSetting;
-use skep_proto::model::stack::{SLEEP_LABEL, StackContent, parse_sleep, stack_of};
-use skep_proto::model::{
-    Availability, DesiredState, MountKind, Node, NodeState, ObjectKind, Service, ServiceSpec, Task, TaskState,
-};
+use skep_proto::model::stack::{SLEEP_LABEL, stack_of};
+use skep_proto::model::{DesiredState, MountKind, ObjectKind, Service, ServiceSpec, Task, TaskState};
 
-use crate::store::{NetworkMember, State};
+use skep_manager_state::store::{NetworkMember, State};
 
 /// Returns the time in the label of a service, unless it means "never".
 fn own_time(spec: &ServiceSpec) -> Option<Duration> {
@@ -25,7 +25,7 @@ pub(crate) fn sleep_time<'a>(specs: impl Iterator<Item = &'a ServiceSpec>) -> Op
 
 /// The reason why a service prevents the sleep of its stack.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum SleepObstacle {
+pub enum SleepObstacle {
     #[error("service {0} publishes a port, and only requests to a route can wake a stack; remove the port")]
     Port(String),
     #[error("job {0} has a schedule, and would run without the other services; remove the schedule")]
@@ -36,15 +36,17 @@ pub(crate) enum SleepObstacle {
     SharedNetwork(String),
 }
 
-impl State {
+/// The rules for the sleep of stacks.
+#[ext(SleepRules)]
+pub impl State {
     /// Returns whether some services of a stack are asleep, or wait for their turn to wake.
-    pub(crate) fn needs_waking(&self, name: &str) -> bool {
+    fn needs_waking(&self, name: &str) -> bool {
         self.stack(name)
             .is_some_and(|(_, it)| !it.rollout.asleep.is_empty() || (!it.rollout.waiting.is_empty() && !it.is_open()))
     }
 
     /// Returns whether a stack runs again, or cannot.
-    pub(crate) fn has_woken(&self, name: &str) -> bool {
+    fn has_woken(&self, name: &str) -> bool {
         let services = || self.services_of_stack(name).filter(|it| !it.removing && !it.spec.mode.is_job());
         let is_starting = |service: &Service| {
             let tasks = || self.tasks_of(service.id);
@@ -59,12 +61,12 @@ impl State {
     }
 
     /// Returns whether a service will not run soon: a task has failed, or it has no node.
-    pub(crate) fn fails_to_wake(&self, service: &Service) -> bool {
+    fn fails_to_wake(&self, service: &Service) -> bool {
         self.is_stranded(service) || self.tasks_of(service.id).any(|it| it.is_live() && it.failures.in_a_row > 0)
     }
 
     /// Returns why a stack must not sleep if it has a service with this spec.
-    pub(crate) fn sleep_obstacle(&self, stack: &str, spec: &ServiceSpec) -> Option<SleepObstacle> {
+    fn sleep_obstacle(&self, stack: &str, spec: &ServiceSpec) -> Option<SleepObstacle> {
         let name = || spec.name.to_string();
         if !spec.ports.is_empty() {
             return Some(SleepObstacle::Port(name()));
@@ -86,7 +88,7 @@ impl State {
     }
 
     /// Returns why the label for sleep has no effect on a service that has it.
-    pub(crate) fn sleep_warning(&self, spec: &ServiceSpec) -> Option<String> {
+    fn sleep_warning(&self, spec: &ServiceSpec) -> Option<String> {
         let stack = stack_of(&spec.labels).filter(|_| !spec.routes.is_empty());
         let why = match (spec.settings().sleep(), stack) {
             (TimeSetting::Absent | TimeSetting::Never, _) => return None,

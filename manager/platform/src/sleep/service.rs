@@ -1,24 +1,27 @@
 //! The leader's list of the stacks that requests and commands need awake.
+#![expect(async_fn_in_trait, reason = "each trait has one implementation, so callers see that its futures are Send")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use easy_ext::ext;
 use parking_lot::Mutex;
 use skep_proto::model::ServiceId;
 use skep_proto::model::stack::stack_of;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::access::service::{ServiceWaker, StaysAwake};
 use crate::client::PlatformMemory;
-use crate::store::{StoreView, Topics};
+use crate::sleep::SleepRules;
+use skep_manager_state::store::{StoreView, Topics};
+use skep_manager_swarm::access::service::{ServiceWaker, StaysAwake};
 
 /// A command waits this long for its stack, and then goes on. It may be the repair.
 const WAKE_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Connects the users of stacks with the loop that lets them sleep. All names are in lower case.
 #[derive(Debug, Default)]
-pub(crate) struct StackUses {
+pub struct StackUses {
     open: Mutex<BTreeMap<String, usize>>,
     /// The stacks that were used since the loop has last looked.
     recent: Mutex<BTreeSet<String>>,
@@ -62,14 +65,16 @@ impl Drop for StackUse {
     }
 }
 
-impl StoreView {
+/// The calls that keep stacks awake.
+#[ext(StackWaking)]
+pub impl StoreView {
     /// Returns the stacks that requests and commands need awake.
-    pub(crate) fn stack_uses(&self) -> &StackUses {
+    fn stack_uses(&self) -> &StackUses {
         &PlatformMemory::of(self).uses
     }
 
     /// Begins to wake a stack, if this manager leads.
-    pub fn use_stack(&self, name: &str) -> StackUse {
+    fn use_stack(&self, name: &str) -> StackUse {
         let name = name.to_ascii_lowercase();
         *self.stack_uses().open.lock().entry(name.clone()).or_default() += 1;
         self.stack_uses().touch(&name);
@@ -78,20 +83,20 @@ impl StoreView {
 
     /// Wakes a stack, and waits until it runs or fails to. So a change meets the same tasks as without sleep:
     /// it replaces them in its order, and is judged and rolled back as usual.
-    pub(crate) async fn wake_stack(&self, name: &str) -> StackUse {
+    async fn wake_stack(&self, name: &str) -> StackUse {
         let used = self.use_stack(name);
         used.until_awake().await;
         used
     }
 
     /// Like [`Self::use_stack`], for the stack of a service.
-    pub(crate) fn use_stack_of(&self, service: ServiceId) -> Option<StackUse> {
+    fn use_stack_of(&self, service: ServiceId) -> Option<StackUse> {
         let name = stack_of(&self.read().service(service)?.spec.labels)?.to_owned();
         Some(self.use_stack(&name))
     }
 
     /// Like [`Self::wake_stack`], for the stack of a service.
-    pub(crate) async fn wake_stack_of(&self, service: Option<ServiceId>) -> Option<StackUse> {
+    async fn wake_stack_of(&self, service: Option<ServiceId>) -> Option<StackUse> {
         let used = self.use_stack_of(service?)?;
         used.until_awake().await;
         Some(used)

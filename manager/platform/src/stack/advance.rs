@@ -16,8 +16,9 @@ use super::rollback::{mark_as_rollback, restore};
 use super::stall::stall;
 use super::steps::has_running_step;
 use crate::images::rollback::restore_names;
-use crate::store::{Change, State};
-use crate::updates::ReleaseGate;
+use crate::releases::Trials;
+use skep_manager_state::store::{Change, State};
+use skep_manager_swarm::updates::ReleaseGate;
 
 /// The next step of a stack.
 #[derive(Debug, Default)]

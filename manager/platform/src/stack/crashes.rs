@@ -1,12 +1,13 @@
 //! Finds the services of a revision that crash only after their monitor time, as a worker does that loads slowly.
 
+use crate::releases::Symptoms;
 use skep_proto::model::stack::StackContent;
 use skep_proto::model::{Moment, Service, Task, TaskState};
 use skep_proto::pb::{self, StackOrigin, StackState};
 
 use super::draft::{StackDraft, outcome};
 use super::revision::has_tasks_of;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Returns a message if a task has crashed a second time, after the update of its service and before the end of the
 /// deploy. A successor that has run twice as long clears it, so that a failed deploy can still complete.

@@ -3,16 +3,16 @@
 
 use skep_image_reference::ImageReference;
 use skep_proto::model::image::digest_in;
-use skep_proto::model::stack::{IMAGE_LABEL, PULL_POLICY_LABEL};
 use skep_proto::model::{ContainerSpec, ServiceSpec};
 use skep_proto::pb::ImageOrigin;
 
-use crate::data::DataView;
 use crate::images::{owners, records};
-use crate::store::State;
+use skep_manager_state::store::State;
+use skep_manager_swarm::data::DataView;
 
 /// The image that a database has not taken.
-pub(crate) struct SkippedImage {
+#[derive(Debug)]
+pub struct SkippedImage {
     service: String,
     name: String,
     digest: String,
@@ -20,7 +20,7 @@ pub(crate) struct SkippedImage {
 
 impl SkippedImage {
     /// Returns the notice of a deploy.
-    pub(crate) fn newer(&self) -> String {
+    pub fn newer(&self) -> String {
         let Self { service, name, digest } = self;
         format!(
             "service {service} is a database, and keeps its image; {name} has a newer one ({digest:.19}), which \
@@ -50,7 +50,7 @@ fn written_name(spec: &ServiceSpec) -> &str {
 }
 
 /// Gives a spec the image with which its database runs, if only the meaning of the tag has changed.
-pub(crate) fn keep(state: &State, spec: &mut ServiceSpec) -> Option<SkippedImage> {
+pub fn keep(state: &State, spec: &mut ServiceSpec) -> Option<SkippedImage> {
     let live = state.service_by_name(spec.name.as_str())?;
     let (running, name) = (&live.spec.task.container, written_name(spec));
     let (old, new) = (digest(running)?, digest(&spec.task.container)?);

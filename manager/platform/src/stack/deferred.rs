@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
+use skep_manager_swarm::data::LastUses;
 use skep_proto::model::stack::StackContent;
 use skep_proto::model::{Moment, OnChange, ServiceId, ServiceSpec};
 use skep_proto::pb;
@@ -10,7 +11,7 @@ use skep_proto::pb;
 use super::draft::keep_scaled_replicas;
 use super::progress::is_due;
 use super::rollback::last_autoscaled_spec;
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// Returns the deferred changes whose dependencies are satisfied, and removes them from `rollout`.
 ///

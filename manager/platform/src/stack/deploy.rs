@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use skep_api::validate;
+use skep_manager_swarm::data::Replacements;
 use skep_proto::convert::required;
 use skep_proto::model::image::digest_in;
 use skep_proto::model::settings::TimeSetting;
-use skep_proto::model::stack::{NAMESPACE_LABEL, SLEEP_LABEL, find_cycle, is_same_image_name, parse_sleep, stack_of};
+use skep_proto::model::stack::{NAMESPACE_LABEL, find_cycle, is_same_image_name, stack_of};
 use skep_proto::model::{
     FailureEvidence, Moment, Mount, MountKind, RestartCondition, RunState, Seed, Service, ServiceName, ServiceSpec,
     UpdateState,
@@ -17,16 +18,17 @@ use super::database_image;
 use super::draft::{StackDraft, StackTransaction, Stage, belongs_to, keep_scaled_replicas};
 use super::objects::{KINDS, ObjectNames};
 use super::progress::stored_progress;
-use crate::data::together::choose_copies;
 use crate::images::records;
-use crate::limits::STACK_PARTS_MAX;
 use crate::releases::steps::current_run;
-use crate::requests::ApiError;
-use crate::requests::login::login_change;
-use crate::requests::network::renew_tasks_for_routes;
-use crate::requests::service_progress::check_external_volumes;
+use crate::sleep::SleepRules;
 use crate::sleep::sleep_time;
-use crate::store::{Change, State};
+use skep_manager_state::limits::STACK_PARTS_MAX;
+use skep_manager_state::store::{Change, State};
+use skep_manager_swarm::data::together::choose_copies;
+use skep_manager_swarm::requests::ApiError;
+use skep_manager_swarm::requests::login::login_change;
+use skep_manager_swarm::requests::network::renew_tasks_for_routes;
+use skep_manager_swarm::requests::service_progress::check_external_volumes;
 
 pub use skep_api::validate::service_problem;
 

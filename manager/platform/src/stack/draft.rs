@@ -5,6 +5,7 @@ use std::error::Error;
 use std::mem::discriminant;
 
 pub(super) use skep_api::validate::keep_scaled_replicas;
+use skep_manager_swarm::data::LastUses;
 use skep_proto::chain::chain;
 use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{Moment, Object, ObjectId, Protocol, PublishMode, Seed, Service, ServiceId, ServiceSpec};
@@ -15,9 +16,9 @@ use super::order::changed_service;
 use super::progress::pause_notice;
 use super::revision::with_specs;
 use super::volumes::changed_volumes;
-use crate::requests::network::refused_port;
-use crate::requests::service_progress::spec_warnings;
-use crate::store::{Change, FileError, NetworkRefusal, Refusal, State};
+use skep_manager_state::store::{Change, FileError, NetworkRefusal, Refusal, State};
+use skep_manager_swarm::requests::network::refused_port;
+use skep_manager_swarm::requests::service_progress::spec_warnings;
 
 /// Maximum number of changes that are listed in the summary of a revision.
 const SUMMARY_STEPS_MAX: usize = 8;
@@ -33,7 +34,7 @@ pub struct StackTransaction {
 
 impl StackTransaction {
     /// Names the author of the new revision.
-    pub(crate) fn sign(&mut self, author: &str) {
+    pub fn sign(&mut self, author: &str) {
         if let Some(Change::ChangeStack { change, .. }) = self.changes.last_mut()
             && let Some(revision) = change.added.last_mut()
         {

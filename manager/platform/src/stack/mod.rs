@@ -35,13 +35,14 @@
 pub mod advance;
 mod by_hand;
 mod crashes;
-pub(crate) mod database_image;
+pub mod database_image;
 mod deferred;
 pub mod deploy;
 mod draft;
 mod new_data;
-pub(crate) mod notices;
-pub(crate) mod objects;
+pub mod notices;
+pub mod object_versions;
+pub mod objects;
 mod order;
 pub mod ports;
 pub mod progress;

@@ -5,16 +5,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_manager_swarm::data::DataIdentities;
 use skep_proto::model::data::{image_volume_path, is_path};
 use skep_proto::model::{RunState, Service, ServiceSpec, TaskState};
 use skep_proto::pb;
 
 use super::draft::StackDraft;
 use super::progress::stored_progress;
-use crate::data::overlap::holds_state;
 use crate::releases::all_dependencies;
 use crate::releases::steps::step_names;
-use crate::store::{DataClaim, State};
+use skep_manager_state::store::{DataClaim, State};
+use skep_manager_swarm::data::overlap::holds_state;
 
 /// The steps that run again, each with the services whose data is new.
 pub(super) type RepeatedSteps = BTreeMap<String, BTreeSet<String>>;

@@ -8,7 +8,7 @@ use skep_proto::model::stack::notice_id;
 
 use super::draft::{StackDraft, services_of};
 use super::objects::labels_change;
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 const NOTICES_LABEL: &str = "skep.notices";
 
@@ -23,7 +23,7 @@ pub(super) fn known_notices(state: &State, stack: &str) -> BTreeSet<u64> {
 }
 
 /// Returns the change with which a stack remembers exactly these notices, unless it does so already.
-pub(crate) fn remember(state: &State, stack: &str, ids: &[u64]) -> Option<Change> {
+pub fn remember(state: &State, stack: &str, ids: &[u64]) -> Option<Change> {
     let (object, _) = state.stack(stack)?;
     let ids: BTreeSet<u64> = ids.iter().copied().take(NOTICES_MAX).collect();
     let mut labels = object.spec.labels.clone();

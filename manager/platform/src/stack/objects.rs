@@ -9,9 +9,9 @@ use skep_proto::pb::object_spec::Content;
 use skep_proto::pb::{self, StackAction};
 
 use super::draft::{StackDraft, Stage, belongs_to, services_of};
-use crate::requests::owner::OWNER_LABEL;
-use crate::requests::{ApiError, network};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
+use skep_manager_swarm::requests::owner::OWNER_LABEL;
+use skep_manager_swarm::requests::{ApiError, network};
 
 /// Label that stores the name that an object has in the Compose file. When a secret's content
 /// changes, the secret gets a new name in the cluster, but this label stays the same.
@@ -211,7 +211,7 @@ impl StackDraft<'_> {
 
 /// Returns the secret or config that the stack of `object` now uses in its place, if the stack no
 /// longer uses `object` itself.
-pub(crate) fn successor<'s>(state: &'s State, object: &Object) -> Option<&'s Object> {
+pub fn successor<'s>(state: &'s State, object: &Object) -> Option<&'s Object> {
     let stack = stack_of(&object.spec.labels)?;
     let name_in_file = |object: &Object| object.spec.labels.get(NAME_LABEL).unwrap_or(&object.spec.name).clone();
     let used = services_of(state, stack).filter(|service| !service.removing).flat_map(|service| used_by(&service.spec));

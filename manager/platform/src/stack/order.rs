@@ -11,7 +11,7 @@ use skep_proto::pb::{self, DependencyCondition, StackAction, StackOrigin};
 
 use super::draft::{StackDraft, Stage};
 use crate::releases::steps::{current_run, step_names};
-use crate::store::Change;
+use skep_manager_state::store::Change;
 
 /// The direct dependencies of each service.
 type Edges<'g> = BTreeMap<&'g str, &'g [pb::Dependency]>;

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::releases::Trials;
+use crate::sleep::SleepRules;
 use skep_proto::model::stack::StackContent;
 use skep_proto::model::{self, Moment, Service, ServiceId, ServiceSpec, TaskState};
 use skep_proto::pb::{self, DependencyCondition, UpdateState};
@@ -12,9 +14,9 @@ use skep_proto::verdict::stack::verdict;
 
 use super::draft::{keep_scaled_replicas, services_of};
 use super::revision::recorded_spec;
-use crate::requests::service_progress::service_progress;
-use crate::siblings::siblings;
-use crate::store::{LeaderState, State};
+use skep_manager_state::store::{LeaderState, State};
+use skep_manager_swarm::requests::service_progress::service_progress;
+use skep_manager_swarm::siblings::siblings;
 
 /// After a stack check, the manager pauses for the check's duration multiplied by this factor. The
 /// pause limits the load during a very large deploy, where each check reads many tasks.
@@ -30,7 +32,7 @@ const FAILING_START_MAX: Duration = Duration::from_secs(30);
 /// duration is capped, because on a busy machine the check may have mostly waited for a CPU. The
 /// cap grows with the number of tasks and services.
 #[must_use]
-pub(crate) fn pause_after_check(state: &State, cost: Duration) -> Duration {
+pub fn pause_after_check(state: &State, cost: Duration) -> Duration {
     let items = u32::try_from(state.task_count() + state.service_count()).unwrap_or(u32::MAX);
     let cost = cost.min(ITEM_COST_MAX.saturating_mul(items));
     if cost < Duration::from_millis(1) { Duration::ZERO } else { cost * PAUSE_FACTOR }
@@ -38,7 +40,7 @@ pub(crate) fn pause_after_check(state: &State, cost: Duration) -> Duration {
 
 /// Returns the progress of a stack for a client.
 #[must_use]
-pub(crate) fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> pb::StackProgress {
+pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> pb::StackProgress {
     let stack = state.stack(name).map(|(_, stack)| stack);
     let mut warnings = Vec::new();
     let entry = |service: &Service| {
@@ -98,7 +100,7 @@ fn is_limited(service: &Service) -> bool {
 
 /// Returns the number of the newest revision, and the verdict of its deploy. Like the client of that deploy,
 /// it ignores the services that were not in the files.
-pub(crate) fn newest_verdict(progress: &pb::StackProgress) -> (u64, Verdict) {
+pub fn newest_verdict(progress: &pb::StackProgress) -> (u64, Verdict) {
     let newest = progress.stack.as_ref().and_then(|it| it.revisions.last());
     let number = newest.map_or(0, |it| it.number);
     let Some(newest) = newest.filter(|it| !it.orphans.is_empty()) else { return (number, verdict(progress, number)) };
@@ -125,7 +127,7 @@ pub(super) fn expects_rollback(stack: &StackContent, service: &Service) -> bool 
 
 /// Returns why a service has failed to converge. A rollback of the service counts as a failure,
 /// unless the caller expects a rollback.
-pub(crate) fn failure(progress: &pb::ServiceProgress, expects_rollback: bool) -> Option<String> {
+pub fn failure(progress: &pb::ServiceProgress, expects_rollback: bool) -> Option<String> {
     let describe = |task: &pb::SlotProgress| match task.node_name.as_str() {
         "" => task.error.clone(),
         node => format!("a task failed on {node}: {}", task.error),

@@ -2,13 +2,13 @@
 
 use skep_common::duration::human_duration;
 use skep_proto::model::settings::TimeSetting;
-use skep_proto::model::stack::{RECOVER_FORM, RECOVER_LABEL};
+use skep_proto::model::stack::RECOVER_FORM;
 use skep_proto::model::{Mode, OnDisconnect, Service, ServiceId, ServiceSpec};
 use skep_proto::pb;
 
 use super::draft::StackDraft;
 use crate::backups::{MANAGERS_MIN, recovery_outlook};
-use crate::data::DataView;
+use skep_manager_swarm::data::DataView;
 
 impl StackDraft<'_> {
     /// Lets a service with data stop itself before its recovery can begin. A written time wins.
@@ -33,7 +33,7 @@ impl StackDraft<'_> {
         }
         spec.task.on_disconnect = OnDisconnect::StopAfter(after);
         if let Err(error) = skep_api::validate::service(spec) {
-            self.refuse(&name, &crate::requests::ApiError::from(error));
+            self.refuse(&name, &skep_manager_swarm::requests::ApiError::from(error));
         }
     }
 

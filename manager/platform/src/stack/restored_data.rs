@@ -12,10 +12,10 @@ use skep_proto::pb;
 use super::draft::{StackDraft, StackTransaction};
 use super::steps::FIRST_RETRIES;
 use crate::backups::RestoredSwarm;
-use crate::data::stop_task;
 use crate::releases::all_dependencies;
 use crate::releases::steps::{current_run, graph_of, missed_steps};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
+use skep_manager_swarm::data::stop_task;
 
 /// The plan to run some steps again.
 #[derive(Debug, Default)]

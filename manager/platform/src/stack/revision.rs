@@ -10,7 +10,7 @@ use skep_proto::pb::{self, StackOrigin, StackState};
 
 use super::draft::{StackDraft, outcome};
 use super::objects::used_by;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 impl StackDraft<'_> {
     /// Returns a revision that records the changes made outside a deploy, so that a rollback can

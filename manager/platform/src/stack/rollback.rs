@@ -8,13 +8,13 @@ use super::database_image;
 use super::draft::{StackDraft, StackTransaction, keep_scaled_replicas};
 use super::objects::used_by;
 use super::revision::without_counters;
-use crate::data::review::{SpecChange, SpecOrigin};
 use crate::images::records::lost_image;
 use crate::releases::steps::{current_run, step_names};
-use crate::requests::ApiError;
-use crate::requests::confine::stack_mark;
-use crate::requests::rollout::{RolloutError, differs_only_by_force};
-use crate::store::{Change, State, put_login};
+use skep_manager_state::store::{Change, State, put_login};
+use skep_manager_swarm::data::review::{SpecChange, SpecOrigin};
+use skep_manager_swarm::requests::ApiError;
+use skep_manager_swarm::requests::confine::stack_mark;
+use skep_manager_swarm::requests::rollout::{RolloutError, differs_only_by_force};
 
 /// Plans a rollback that a user has requested.
 ///

@@ -7,7 +7,7 @@ use skep_proto::pb::{self, StackAction};
 
 use super::draft::StackDraft;
 use crate::routes::rules::lost_rules;
-use crate::store::{Change, check_route_overlap};
+use skep_manager_state::store::{Change, check_route_overlap};
 
 /// Returns the route that the labels of a service ask of Traefik.
 fn traefik_route(spec: &ServiceSpec) -> Option<String> {

@@ -12,8 +12,10 @@ use tokio_util::sync::CancellationToken;
 use super::advance::{StackAdvance, abandoned, advance_through, give_up};
 use super::progress::pause_after_check;
 use crate::guard::leader_record;
-use crate::store::{Change, ChangedObjects, ProposeError, Refusal, State, Store, Topics, Transaction};
-use crate::sys;
+use crate::releases::Trials;
+use crate::routes::EdgeAccess;
+use skep_manager_state::store::{Change, ChangedObjects, ProposeError, Refusal, State, Store, Topics, Transaction};
+use skep_manager_state::sys;
 
 /// Interval between full checks of all stacks.
 const CHECK_PERIOD: Duration = Duration::from_secs(30);

@@ -4,13 +4,14 @@
 //! rollouts: a job that never succeeds, a broken dependency that the deploy has not changed, an old
 //! task that does not stop, or a task that crashes after its rollout.
 
+use crate::backups::StepData;
 use skep_proto::model::stack::StackContent;
 use skep_proto::model::{Moment, Service, Task, TaskState, UpdateState};
 use skep_proto::pb;
 
 use super::draft::services_of;
 use super::progress::stored_progress;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Returns a message if the newest revision has made no progress for the update deadline of its
 /// unfinished services.

@@ -11,9 +11,9 @@ use skep_proto::model::{HealthTest, Mode, Mount, PublishMode, Service, ServiceSp
 use skep_proto::pb;
 
 use super::draft::StackDraft;
-use crate::data::DataView;
-use crate::data::overlap::holds_state;
-use crate::store::State;
+use skep_manager_state::store::State;
+use skep_manager_swarm::data::DataView;
+use skep_manager_swarm::data::overlap::holds_state;
 
 const START_FIRST: &str = "`deploy: {update_config: {order: start-first}}`";
 const STOP_FIRST: &str = "`deploy: {update_config: {order: stop-first}}`";

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use ring::digest::{SHA256, digest};
-use skep_proto::model::stack::{PRE_START_LABEL, StackContent};
+use skep_proto::model::stack::StackContent;
 use skep_proto::model::{
     FailureAction, HealthCheck, HealthTest, Mode, Moment, RestartCondition, ServiceSpec, UpdateConfig,
 };
@@ -16,7 +16,7 @@ use skep_proto::pb;
 use super::draft::StackDraft;
 use super::progress::stored_progress;
 use crate::releases::steps::{current_run, step_names};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Label on a pre-start job that holds a hash of its service's task spec. When that spec changes,
 /// the label changes too, which makes the job run again.

@@ -1,6 +1,6 @@
 //! Adds the problems and notices about data to a plan.
 
-use crate::requests::handover::recovery_refusal;
+use skep_manager_swarm::requests::handover::recovery_refusal;
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::mount::VolumeOptions;
@@ -10,9 +10,9 @@ use skep_proto::pb;
 
 use super::draft::{StackDraft, Stage};
 use crate::backups::{KeepPlan, plan_notices};
-use crate::data::review::{DataReview, SpecChange, SpecOrigin, review};
-use crate::data::warnings::data_warnings;
-use crate::store::Change;
+use skep_manager_state::store::Change;
+use skep_manager_swarm::data::review::{DataReview, SpecChange, SpecOrigin, review};
+use skep_manager_swarm::data::warnings::data_warnings;
 
 impl StackDraft<'_> {
     /// Reviews what the files do to data. `specs` are those of the files.

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use skep_manager_swarm::data::VolumeUsers;
 use skep_proto::model::stop::stop_time_max;
 use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
 use skep_proto::model::{Availability, Moment, MovePhase, NodeId, NodeSpec, NodeState, VolumeMove};
@@ -10,7 +11,7 @@ use skep_proto::pb;
 
 use super::Handover;
 use super::start::{VolumeGroup, check_complete};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// A move fails if it makes no progress for this long. The nodes notice a silent connection much
 /// sooner, so this limit only has to leave enough time for the sync of a slow disk.

@@ -1,7 +1,7 @@
 //! Errors of the calls that move, list and remove volumes.
 
-use crate::requests::lookup::LookupError;
-use crate::store::ProposeError;
+use skep_manager_state::store::ProposeError;
+use skep_manager_swarm::requests::lookup::LookupError;
 
 /// A call about volumes that failed.
 #[derive(Debug, thiserror::Error)]

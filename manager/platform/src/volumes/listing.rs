@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_manager_swarm::data::VolumeUsers;
 use skep_proto::model::{DataKind, MovePhase, NodeId, VolumeMove};
 use skep_proto::pb;
 
 use super::{Handover, HandoverJudge};
 use crate::backups::is_replaced;
-use crate::data::explain::name_of;
-use crate::store::{State, VolumeUser};
+use skep_manager_state::store::{State, VolumeUser};
+use skep_manager_swarm::data::explain::name_of;
 
 /// The answers of the nodes about their volumes.
 pub(super) type VolumeUsages = BTreeMap<NodeId, BTreeMap<String, pb::NodeVolumeUsage>>;

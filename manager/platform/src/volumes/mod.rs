@@ -36,9 +36,9 @@ pub use advance::{advance, after_report};
 pub use error::MoveError;
 pub(crate) use error::VolumeRequestError;
 pub use run::run;
-pub(crate) use service::VolumeAgentService;
+pub use service::VolumeAgentService;
 pub use service::VolumeService;
 pub use start::start;
 
 pub use crate::answers::volume_orders;
-pub(crate) use crate::requests::{Handover, HandoverJudge, check_room};
+pub(crate) use skep_manager_swarm::requests::{Handover, HandoverJudge, check_room};

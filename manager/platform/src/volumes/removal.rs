@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use skep_manager_swarm::data::VolumeUsers;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, Node, NodeId, Service, VolumeMove};
 use skep_proto::pb;
 
 use super::VolumeRequestError;
-use crate::requests::lookup;
-use crate::store::State;
+use skep_manager_state::store::State;
+use skep_manager_swarm::requests::lookup;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum VolumeAction {

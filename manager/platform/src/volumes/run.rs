@@ -8,8 +8,8 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::advance::advance;
-use crate::store::{ProposeError, Store, Topics, Transaction};
-use crate::sys;
+use skep_manager_state::store::{ProposeError, Store, Topics, Transaction};
+use skep_manager_state::sys;
 
 /// Interval between checks while a move is under way. They find a move that makes no progress.
 const CHECK_PERIOD: Duration = Duration::from_secs(5);

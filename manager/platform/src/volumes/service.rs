@@ -19,12 +19,12 @@ use super::removal::{VolumeAction, VolumeChange};
 use super::start::{AbleNodes, MoveSizes, start, start_with_sizes};
 use super::{HandoverJudge, MoveError};
 use crate::guard::UserCall;
-use crate::limits::VOLUME_REPORT_PRICE;
-use crate::net::NodeLinks;
-use crate::rate_limit::RateLimit;
-use crate::requests::FreeDisks;
-use crate::store::{Change, State, Store, StoreView};
-use crate::sys;
+use skep_manager_state::limits::VOLUME_REPORT_PRICE;
+use skep_manager_state::net::NodeLinks;
+use skep_manager_state::rate_limit::RateLimit;
+use skep_manager_state::store::{Change, State, Store, StoreView};
+use skep_manager_state::sys;
+use skep_manager_swarm::requests::FreeDisks;
 
 /// A listing shows no sizes for the nodes that have not answered after this time.
 const USAGE_TIME_MAX: Duration = Duration::from_secs(10);
@@ -42,13 +42,14 @@ pub struct VolumeService {
 
 /// The gRPC service `VolumeAgent`.
 #[derive(Debug)]
-pub(crate) struct VolumeAgentService {
+pub struct VolumeAgentService {
     store: Store,
     reports: Mutex<RateLimit<NodeId>>,
 }
 
 impl VolumeAgentService {
-    pub(crate) fn new(store: Store) -> Self {
+    /// Creates the service of a manager.
+    pub fn new(store: Store) -> Self {
         Self { store, reports: Mutex::default() }
     }
 }
@@ -65,7 +66,8 @@ async fn write(store: &Store, plan: impl Fn(&State) -> Vec<VolumeMove>) -> Resul
 }
 
 impl VolumeService {
-    pub(crate) fn new(store: StoreView, links: NodeLinks) -> Self {
+    /// Creates the service of a manager, which asks nodes through `links`.
+    pub fn new(store: StoreView, links: NodeLinks) -> Self {
         Self { store, links, asking: Arc::default() }
     }
 

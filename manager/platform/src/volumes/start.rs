@@ -2,16 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_manager_swarm::data::DataIdentities;
+use skep_manager_swarm::data::VolumeUsers;
+use skep_manager_swarm::siblings::ClusterMembers;
 use skep_proto::model::data::{is_path, source_text};
 use skep_proto::model::{Availability, DataKind, Node, NodeId, NodeState, Seed, Slot, Task, VolumeMove, VolumeMoveId};
 use skep_proto::pb;
 
 use super::{Handover, MoveError, check_room};
 use crate::backups::is_replaced;
-use crate::data::explain::bound_data;
-use crate::data::{DataView, is_tied_to_data};
-use crate::requests::{FreeDisks, lookup};
-use crate::store::{State, VolumeUser};
+use skep_manager_state::store::{State, VolumeUser};
+use skep_manager_swarm::data::explain::bound_data;
+use skep_manager_swarm::data::{DataView, is_tied_to_data};
+use skep_manager_swarm::requests::{FreeDisks, lookup};
 
 /// The nodes whose agents accept orders for volumes.
 pub(super) type AbleNodes = BTreeSet<NodeId>;

@@ -17,9 +17,9 @@ use super::listing::cluster_volumes;
 use super::start::start;
 use super::volume_orders;
 use crate::fixture::{World, node_id, spec};
-use crate::scheduler::SchedulePlan;
-use crate::store::{Change, ChangedObjects, State, Transaction};
-use crate::{orchestrator, scheduler};
+use skep_manager_state::store::{Change, ChangedObjects, State, Transaction};
+use skep_manager_swarm::scheduler::SchedulePlan;
+use skep_manager_swarm::{orchestrator, scheduler};
 
 /// The state of a volume on the disk of a simulated node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

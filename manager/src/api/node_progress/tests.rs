@@ -29,7 +29,7 @@ fn replace(world: &mut World, service: ServiceId, old: skep_proto::model::TaskId
     (task.replaces, task.spec_version) = (Some(old), world.service(service).spec_version);
     world.wait(std::time::Duration::from_millis(1));
     let id = task.id;
-    world.apply(vec![crate::store::Change::CreateTask(Box::new(task))]);
+    world.apply(vec![skep_manager_state::store::Change::CreateTask(Box::new(task))]);
     id
 }
 
@@ -101,7 +101,7 @@ fn drain_is_complete_only_when_the_replacement_tasks_are_running() {
     let mut leader_state = LeaderState::default();
     leader_state.set_waiting_reasons(vec![(
         (service, 1, None),
-        crate::store::PlacementWait::NoSuitableNode("no suitable node".into()),
+        skep_manager_state::store::PlacementWait::NoSuitableNode("no suitable node".into()),
     )]);
     let progress = node_progress(&world.state, &leader_state, node_id(1));
     assert_eq!((progress.starting, progress.unschedulable, progress.converged), (0, 1, true));

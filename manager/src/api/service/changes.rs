@@ -6,8 +6,8 @@ use futures_util::{StreamExt, stream};
 use skep_proto::pb;
 
 use super::control::ReplyStream;
-use crate::store::StoreView;
-use crate::sys;
+use skep_manager_state::store::StoreView;
+use skep_manager_state::sys;
 
 /// Time for which changes are collected into one batch. It limits the load from each watcher.
 const BATCH_TIME: Duration = Duration::from_millis(20);

@@ -16,9 +16,9 @@ use super::control::{ReplyStream, propose, propose_newest};
 use crate::api::ApiError;
 use crate::api::service_progress::to_u32;
 use crate::api::tokens::{self, TokenOptions};
-use crate::limits::BACKUP_TIME_MAX;
-use crate::store::{CallStore, Change, LeaderState, State, StoreView};
-use crate::sys;
+use skep_manager_state::limits::BACKUP_TIME_MAX;
+use skep_manager_state::store::{CallStore, Change, LeaderState, State, StoreView};
+use skep_manager_state::sys;
 
 /// Maximum number of backup parts that are queued for the client. Each part has a few hundred
 /// kilobytes.

@@ -1,6 +1,7 @@
 //! The Control service: its data and the list of its RPCs.
 
-use crate::history::HistoryService;
+use skep_manager_platform::history::HistoryService;
+use skep_manager_platform::sleep::StackWaking;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -14,12 +15,12 @@ use tonic::{Request, Response, Status};
 use super::heartbeat::with_heartbeat;
 use super::{changes, cluster, node, notify, object, scale, service, specs, stack, task};
 use crate::api::{ApiError, defaults, lookup};
-use crate::caller::{Caller, ForwardedBy};
-use crate::group::{Group, Reachability};
-use crate::limits::BACKUPS_MAX;
-use crate::sleep::StackUse;
-use crate::store::{CallStore, Change, LeaderState, ProposeError, Refusal, State, StoreView, Transaction};
-use crate::sys;
+use skep_manager_platform::sleep::StackUse;
+use skep_manager_state::caller::{Caller, ForwardedBy};
+use skep_manager_state::group::{Group, Reachability};
+use skep_manager_state::limits::BACKUPS_MAX;
+use skep_manager_state::store::{CallStore, Change, LeaderState, ProposeError, Refusal, State, StoreView, Transaction};
+use skep_manager_state::sys;
 
 /// Maximum number of attempts to write a change. A write is retried only after a version conflict
 /// with another client. If the last attempt fails, the call fails, and the client should read the

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use skep_manager_swarm::data::DataIdentities;
 use skep_proto::convert::required;
 use skep_proto::model::{Node, NodeId, NodeRole, NodeSpec};
 use skep_proto::pb;
@@ -12,10 +13,10 @@ use super::control::{PAGE_MAX, PeerStatus, ReplyStream, propose, propose_newest,
 use super::service::{PROGRESS_MAX, pause_after, with_producer};
 use crate::api::node_progress::node_progress;
 use crate::api::{ApiError, lookup, validate};
-use crate::data::explain::bound_data;
-use crate::requests::node_removal::check_removal;
-use crate::store::{CallStore, Change, LeaderState, State, StoreView};
-use crate::sys;
+use skep_manager_state::store::{CallStore, Change, LeaderState, State, StoreView};
+use skep_manager_state::sys;
+use skep_manager_swarm::data::explain::bound_data;
+use skep_manager_swarm::requests::node_removal::check_removal;
 
 /// Maximum interval between progress checks while a client watches a node.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

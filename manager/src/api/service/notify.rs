@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Request, StatusCode, Uri};
 use skep_common::web::WebOptions;
+use skep_manager_platform::client::WebAccess;
 use skep_proto::pb;
 use tonic::Status;
 
@@ -13,7 +14,7 @@ use super::control::propose_newest;
 use crate::api::ApiError;
 use crate::api::service_progress::to_u32;
 use crate::api::webhook::Webhook;
-use crate::store::{CallStore, Change, State, StoreView};
+use skep_manager_state::store::{CallStore, Change, State, StoreView};
 
 /// A post fails after this time.
 const POST_TIME_MAX: Duration = Duration::from_secs(20);

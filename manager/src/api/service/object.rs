@@ -13,10 +13,10 @@ use tonic::Status;
 
 use super::control::{ReplyStream, propose, propose_newest, stream_entries};
 use super::service::with_producer;
-use crate::api::changes::plan_version;
 use crate::api::{ApiError, lookup};
-use crate::store::{CallStore, Change, State, StoreView, Topics};
-use crate::sys;
+use skep_manager_platform::stack::object_versions::plan_version;
+use skep_manager_state::store::{CallStore, Change, State, StoreView, Topics};
+use skep_manager_state::sys;
 
 /// Maximum number of objects that are converted under one read lock on the state. The limit is low
 /// because a config can be as large as one megabyte.

@@ -9,8 +9,8 @@ use super::control::propose_all_newest;
 use super::service::{not_possible, reply};
 use crate::api::service_progress::warnings;
 use crate::api::{ApiError, data, lookup, rollout, validate};
-use crate::data::overlap::new_overlap;
-use crate::store::{CallStore, Change, State};
+use skep_manager_state::store::{CallStore, Change, State};
+use skep_manager_swarm::data::overlap::new_overlap;
 
 pub(super) async fn scale(store: &CallStore, request: &pb::ScaleServiceRequest) -> Result<pb::ServiceReply, ApiError> {
     let replicas = required(request.replicas, "scale request", "replicas")?;

@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-use crate::releases::checked_rollback;
 use skep_common::name::has_prefix;
+use skep_manager_platform::releases::Symptoms;
+use skep_manager_platform::releases::checked_rollback;
+use skep_manager_platform::routes::EdgeAccess;
+use skep_manager_swarm::data::LeftFiles;
 use skep_proto::convert::{ConvertError, required};
 use skep_proto::model::{Moment, NodeId, RunCause, Service, ServiceId, ServiceSpec, Slot};
 use skep_proto::pb;
@@ -14,14 +17,14 @@ use tonic::Status;
 use super::control::{ReplyStream, propose, propose_all_newest, propose_newest, stream_entries};
 use super::specs;
 use super::verdict::ProgressWatch;
-use crate::api::changes::login_change;
 use crate::api::data;
 use crate::api::rollout;
 use crate::api::service_progress::{JobCount, can_have_warnings, check_external_volumes, count_tasks, warnings};
 use crate::api::{ApiError, lookup, network, routes, validate};
-use crate::balance::{self, Move};
-use crate::store::{CallStore, Change, LeaderState, Release, State, StoreView, Transaction};
-use crate::sys;
+use skep_manager_state::store::{CallStore, Change, LeaderState, Release, State, StoreView, Transaction};
+use skep_manager_state::sys;
+use skep_manager_swarm::balance::{self, Move};
+use skep_manager_swarm::requests::login::login_change;
 
 /// Maximum number of services whose tasks are counted under one read lock on the state. The limit
 /// is low because one service can have 100,000 tasks.
@@ -97,7 +100,7 @@ pub(super) async fn update(
     let mut spec = check_spec(store, request.spec, "update service request")?;
     network::renew_tasks_for_routes(&store.read(), &mut spec);
     if request.deployed_with.is_some() {
-        let kept_image = crate::stack::database_image::keep(&store.read(), &mut spec);
+        let kept_image = skep_manager_platform::stack::database_image::keep(&store.read(), &mut spec);
         request_warnings.extend(kept_image.map(|image| image.newer()));
     }
     let (service, name, scale) = {
@@ -341,7 +344,7 @@ pub(super) async fn rebind_data(
         match planned {
             Ok((mut changes, sentences)) => {
                 if let Some(Change::SetDataClaims(claims)) = changes.first() {
-                    changes.extend(crate::backups::records_for_claims(&store.read(), claims));
+                    changes.extend(skep_manager_platform::backups::records_for_claims(&store.read(), claims));
                 }
                 store.propose(Transaction { changes, at: sys::now() }).await?;
                 return Ok(pb::RebindDataReply { changes: sentences });
@@ -356,7 +359,7 @@ pub(super) async fn rebind_data(
 
 fn entry(
     state: &State,
-    (leader_state, traffic): (&LeaderState, &crate::releases::TrafficHistory),
+    (leader_state, traffic): (&LeaderState, &skep_manager_platform::releases::TrafficHistory),
     id: ServiceId,
 ) -> Option<pb::ServiceEntry> {
     let service = state.service(id)?;

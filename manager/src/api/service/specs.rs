@@ -4,9 +4,9 @@ use skep_proto::convert::ConvertError;
 use skep_proto::pb::{self, Zeros};
 
 use crate::api::{ApiError, defaults};
-use crate::follow::deploys;
-use crate::requests::confine;
-use crate::store::{CallStore, StoreView};
+use skep_manager_platform::follow::deploys;
+use skep_manager_state::store::{CallStore, StoreView};
+use skep_manager_swarm::requests::confine;
 
 /// The warnings about the services of a stack, each with the name of its service.
 pub(super) struct SpecWarnings(Vec<(String, String)>);

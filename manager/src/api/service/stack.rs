@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use skep_manager_platform::sleep::StackWaking;
 use skep_proto::pb;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -10,13 +11,13 @@ use super::control::ReplyStream;
 use super::service::{PROGRESS_MAX, REPORT_WAIT, with_producer};
 use super::verdict::ProgressWatch;
 use crate::api::{ApiError, data, lookup};
-use crate::follow::deploys;
-use crate::stack::progress::pause_after_check;
-use crate::stack::{StackTransaction, deploy, notices, rollback};
-use crate::store::{
+use skep_manager_platform::follow::deploys;
+use skep_manager_platform::stack::progress::pause_after_check;
+use skep_manager_platform::stack::{StackTransaction, deploy, notices, rollback};
+use skep_manager_state::store::{
     CallStore, Exemption, FileError, NetworkRefusal, ProposeError, Refusal, State, StoreView, Topics, Transaction,
 };
-use crate::sys;
+use skep_manager_state::sys;
 
 /// Maximum number of attempts to write a change. An attempt can fail with a version conflict,
 /// because a running update changes the version of its service. After the last attempt, the call

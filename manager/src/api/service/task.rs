@@ -1,6 +1,7 @@
 //! RPCs for tasks and logs.
 
-use crate::history::LogSelection;
+use skep_manager_platform::history::LogSelection;
+use skep_manager_swarm::waits::TaskWaits;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ use super::control::{PAGE_MAX, ReplyStream, stream_entries};
 use crate::api::service_progress::placement_reason;
 use crate::api::single_writer::wait_reason;
 use crate::api::{ApiError, lookup, rollout};
-use crate::store::{LeaderState, State, StoreView};
+use skep_manager_state::store::{LeaderState, State, StoreView};
 
 pub(super) fn list(store: &StoreView, request: &pb::ListTasksRequest) -> Result<ReplyStream<pb::TaskEntry>, ApiError> {
     let ids = {
@@ -139,7 +140,7 @@ fn entry(state: &State, leader_state: &LeaderState, id: TaskId) -> Option<pb::Ta
         node_name: node.map(|node| node.description.hostname.clone()).unwrap_or_default(),
         image: revision.map(|revision| revision.task.container.image.clone()).unwrap_or_default(),
         ports: revision.iter().flat_map(|revision| &revision.ports).map(Into::into).collect(),
-        next_step: rollout::next_step(state, task, crate::sys::now()).unwrap_or_default(),
+        next_step: rollout::next_step(state, task, skep_manager_state::sys::now()).unwrap_or_default(),
         node_down: lost.is_some(),
         node_down_since: lost.map_or(0, |status| status.since.0),
         node_down_reason: lost.map(|status| status.message.clone()).unwrap_or_default(),

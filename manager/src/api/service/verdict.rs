@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skep_manager_platform::routes::EdgeAccess;
 use skep_proto::model::{Moment, Service, ServiceId};
 use skep_proto::pb;
 use skep_proto::verdict::Verdict;
@@ -13,11 +14,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::api::late_verdict::{service_change, service_verdict, stack_change};
 use crate::api::service_progress::{follows_failure, service_progress, watch_restarts};
-use crate::releases::release_version;
-use crate::routes::RouteListing;
-use crate::stack::progress::{failure, newest_verdict, stack_progress};
-use crate::store::{Change, Exemption, Release, State, StoreView, Transaction};
-use crate::sys;
+use skep_manager_platform::releases::release_version;
+use skep_manager_platform::routes::RouteListing;
+use skep_manager_platform::stack::progress::{failure, newest_verdict, stack_progress};
+use skep_manager_state::store::{Change, Exemption, Release, State, StoreView, Transaction};
+use skep_manager_state::sys;
 
 /// After this time, the routes are listed without the slow nodes, and so are pending.
 const NODES_WAIT_MAX: Duration = Duration::from_secs(3);

@@ -15,9 +15,9 @@ use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 
 use super::client::{NodeCredentials, World, signing_request};
-use crate::ca::certificate::Root;
-use crate::ca::{Subject, sign_request};
-use crate::store::Change;
+use skep_manager_state::store::Change;
+use skep_manager_swarm::ca::certificate::Root;
+use skep_manager_swarm::ca::{Subject, sign_request};
 
 /// The kinds of callers, from least to most privileged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,7 +111,7 @@ fn manager_of_cluster(world: &World, node: NodeId, cluster: ClusterId) -> NodeCr
     let (csr, key) = signing_request();
     let ours = world.store.read().cluster().cloned().unwrap();
     let subject = Subject { node, role: NodeRole::Manager, cluster };
-    let certificate = sign_request(&Root::of(&ours), &csr, subject, crate::sys::now()).unwrap();
+    let certificate = sign_request(&Root::of(&ours), &csr, subject, skep_manager_state::sys::now()).unwrap();
     NodeCredentials { id: node, certificate, key }
 }
 

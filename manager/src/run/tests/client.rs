@@ -23,12 +23,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::ca::certificate::{Root, sign_for_key};
-use crate::ca::{ClusterOptions, InitialCluster, NodeIdentity, Subject};
 use crate::fixture::run::FakeConsensus;
-use crate::net::{self, Dialer};
 use crate::run::{ManagerServer, ServerContext};
-use crate::store::{Change, Store, Transaction, testing};
+use skep_manager_state::net::{self, Dialer};
+use skep_manager_state::store::{Change, Store, Transaction, testing};
+use skep_manager_swarm::ca::certificate::{Root, sign_for_key};
+use skep_manager_swarm::ca::{ClusterOptions, InitialCluster, NodeIdentity, Subject};
 
 /// Time limit for each wait in the tests. The limit is sufficient on a busy machine.
 pub(super) const TIME_LIMIT: Duration = Duration::from_secs(60);
@@ -65,7 +65,7 @@ impl World {
             availability: Availability::Active,
             advertise: "127.0.0.1:2377".into(),
             lock: skep_proto::model::Autolock::default(),
-            feature_level: crate::feature::NEWEST,
+            feature_level: skep_manager_state::feature::NEWEST,
         };
         let initial_cluster = InitialCluster::generate(&options).unwrap();
         let store = testing::start();
@@ -137,7 +137,7 @@ impl World {
     }
 
     pub(super) async fn propose(&self, changes: Vec<Change>) -> u64 {
-        self.store.propose(Transaction { changes, at: crate::sys::now() }).await.unwrap()
+        self.store.propose(Transaction { changes, at: skep_manager_state::sys::now() }).await.unwrap()
     }
 
     /// Returns credentials that have the same key but an expired certificate. The certificate was
@@ -148,7 +148,7 @@ impl World {
             (state.cluster().cloned().unwrap(), state.node(credentials.id).map_or(NodeRole::Worker, |node| node.role))
         };
         let subject = Subject { node: credentials.id, role, cluster: cluster.id };
-        let then = crate::sys::now() - Duration::from_secs(100 * 24 * 3600);
+        let then = skep_manager_state::sys::now() - Duration::from_secs(100 * 24 * 3600);
         let certificate = sign_for_key(&Root::of(&cluster), &credentials.key, subject, then).unwrap();
         NodeCredentials { certificate, ..credentials.clone() }
     }
@@ -258,7 +258,7 @@ impl Agent {
 
 pub(super) fn hello(hostname: &str) -> pb::Hello {
     let description = pb::NodeDescription {
-        protocol: crate::feature::NEWEST.0,
+        protocol: skep_manager_state::feature::NEWEST.0,
         hostname: hostname.to_owned(),
         platform: Some(pb::Platform { os: "linux".into(), architecture: "x86_64".into() }),
         resources: Some(pb::Resources { nano_cpus: 2_000_000_000, memory_bytes: 1 << 30, pids: 0 }),
@@ -280,7 +280,7 @@ pub(super) async fn channel(address: SocketAddr, root: &str, credentials: Option
         let connector = connector.clone();
         async move {
             let tcp = TcpStream::connect(address).await?;
-            let name = ServerName::try_from(crate::caller::MANAGER_OU).expect("a DNS name");
+            let name = ServerName::try_from(skep_manager_state::caller::MANAGER_OU).expect("a DNS name");
             Ok::<_, std::io::Error>(TokioIo::new(connector.connect(name, tcp).await?))
         }
     });

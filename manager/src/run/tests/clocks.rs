@@ -12,9 +12,9 @@ use skep_proto::pb::control_client::ControlClient;
 use skep_proto::pb::manager_message::Message as FromManager;
 
 use super::client::{NodeCredentials, TIME_LIMIT, World, hello, open_session_at_once, signing_request};
-use crate::ca::certificate::Root;
-use crate::ca::{Subject, sign_request};
-use crate::sys;
+use skep_manager_state::sys;
+use skep_manager_swarm::ca::certificate::Root;
+use skep_manager_swarm::ca::{Subject, sign_request};
 
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 const TEN_MINUTES: Duration = Duration::from_secs(600);

@@ -9,9 +9,9 @@ use skep_proto::pb::dispatcher_client::DispatcherClient;
 use tonic::Code;
 
 use super::client::World;
-use crate::ca::{NodeIdentity, renew_own_certificate};
-use crate::caller::key_of;
-use crate::store::Change;
+use skep_manager_state::caller::key_of;
+use skep_manager_state::store::Change;
+use skep_manager_swarm::ca::{NodeIdentity, renew_own_certificate};
 
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 

@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 
 use super::client::{NodeCredentials, channel};
 use super::group::{TestHost, add_label, manager_certificate, new_cluster, shut_down};
-use crate::feature::NEWEST;
+use skep_manager_state::feature::NEWEST;
 
 /// Connects with the certificate of a new manager.
 async fn connection(at: &TestHost) -> Channel {

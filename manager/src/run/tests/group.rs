@@ -12,11 +12,12 @@ use skep_proto::pb;
 use skep_proto::pb::ca_client::CaClient;
 
 use super::client::{TIME_LIMIT, channel, signing_request};
-use crate::ca::NodeIdentity;
-use crate::feature::NEWEST;
-use crate::raft::{RaftOptions, StartMode};
-use crate::store::{Change, ProposeError, Refusal, RetiredReason, Transaction};
-use crate::{Manager, ManagerConfig, NewCluster, sys};
+use crate::{Manager, ManagerConfig, NewCluster};
+use skep_manager_state::feature::NEWEST;
+use skep_manager_state::raft::{RaftOptions, StartMode};
+use skep_manager_state::store::{Change, ProposeError, Refusal, RetiredReason, Transaction};
+use skep_manager_state::sys;
+use skep_manager_swarm::ca::NodeIdentity;
 
 /// A machine that runs a manager. The state directory and the configuration remain when the manager
 /// stops.

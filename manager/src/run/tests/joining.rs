@@ -10,7 +10,7 @@ use skep_proto::pb::dispatcher_client::DispatcherClient;
 use tonic::Code;
 
 use super::client::{NodeCredentials, World, signing_request};
-use crate::caller::CertifiedNode;
+use skep_manager_state::caller::CertifiedNode;
 
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::client::{NodeCredentials, TIME_LIMIT, World};
 use super::services::{create, replicated, run_agent};
-use crate::store::Store;
+use skep_manager_state::store::Store;
 
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 

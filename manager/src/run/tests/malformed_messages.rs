@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 use super::client::{NodeCredentials, channel};
 use super::group::{add_label, manager_certificate, new_cluster, shut_down};
-use crate::feature::NEWEST;
+use skep_manager_state::feature::NEWEST;
 
 /// Nesting depth of the protobuf groups. It is deep enough to overflow the stack of a recursive
 /// parser.

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 
 use super::client::{Agent, NodeCredentials, World, hello};
 use super::services::{create, replicated};
-use crate::limits::{ALLOWANCE, HANDSHAKE_PRICE};
+use skep_manager_state::limits::{ALLOWANCE, HANDSHAKE_PRICE};
 
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 

@@ -7,10 +7,11 @@ use std::time::Duration;
 use skep_proto::model::{Availability, ClusterEpoch, NodeDescription};
 
 use super::group::{TestHost, add_label, free_address, has_label, join_host, leader, shut_down, three_hosts, wait_for};
-use crate::feature::NEWEST;
 use crate::run::RestoreConfig;
-use crate::store::{ProposeError, RetiredReason, StateBuilder};
-use crate::{Manager, ManagerConfig, sys};
+use crate::{Manager, ManagerConfig};
+use skep_manager_state::feature::NEWEST;
+use skep_manager_state::store::{ProposeError, RetiredReason, StateBuilder};
+use skep_manager_state::sys;
 
 /// Returns the parts of the state that must stay unchanged: the root key, the join tokens and the
 /// cluster id.

@@ -12,12 +12,12 @@ use tonic::{Code, Request, Response, Status};
 
 use super::client::{NodeCredentials, channel};
 use super::group::{TestHost, add_label, leader, manager_certificate, new_cluster, shut_down, three_hosts, wait_for};
-use crate::ca::NodeIdentity;
-use crate::feature::NEWEST;
-use crate::net::{Listener, TlsSlot, server_config};
-use crate::proof::{Claim, attach, proof};
-use crate::store::{Change, Transaction};
-use crate::sys::{self, Consensus as _};
+use skep_manager_state::feature::NEWEST;
+use skep_manager_state::net::{Listener, TlsSlot, server_config};
+use skep_manager_state::proof::{Claim, attach, proof};
+use skep_manager_state::store::{Change, Transaction};
+use skep_manager_state::sys::{self, Consensus as _};
+use skep_manager_swarm::ca::NodeIdentity;
 
 /// An epoch in the far future, which an attacker might claim.
 const ABSURD_EPOCH: u64 = 1 << 62;

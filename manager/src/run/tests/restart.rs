@@ -10,8 +10,8 @@ use skep_proto::pb::control_client::ControlClient;
 use tonic::Code;
 
 use super::services::replicated;
-use crate::feature::NEWEST;
 use crate::{Manager, ManagerConfig, ManagerError, NewCluster, NodeIdentity};
+use skep_manager_state::feature::NEWEST;
 
 const ANY_PORT: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
 

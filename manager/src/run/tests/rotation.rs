@@ -15,8 +15,8 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::client::{Agent, NodeCredentials, TIME_LIMIT, World, hello, signing_request};
-use crate::ca::run::generate_root;
-use crate::ca::token::{digest, trust_digest};
+use skep_manager_swarm::ca::run::generate_root;
+use skep_manager_swarm::ca::token::{digest, trust_digest};
 
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 
@@ -137,16 +137,16 @@ async fn nodes_trust_the_new_root_ca_before_they_renew_their_certificates() {
     assert_eq!((&done.certificate, &cluster.rotation), (&cluster.root_certificate, &None));
     assert_ne!(cluster.root_certificate, old_root);
     assert!(skep_proto::proof::verify_chain(
-        crate::caller::MANAGER_OU,
+        skep_manager_state::caller::MANAGER_OU,
         &first_manager.node.certificate,
         &cluster.root_certificate,
-        crate::sys::now()
+        skep_manager_state::sys::now()
     ));
     assert!(!skep_proto::proof::verify_chain(
-        crate::caller::MANAGER_OU,
+        skep_manager_state::caller::MANAGER_OU,
         &world.first_manager.certificate,
         &cluster.root_certificate,
-        crate::sys::now()
+        skep_manager_state::sys::now()
     ));
     assert_ne!(cluster.worker_token, old_token);
     let join = pb::JoinRequest { token: old_token, csr: signing_request().0, ..Default::default() };

@@ -11,9 +11,10 @@ use tokio::task::JoinSet;
 use super::client::{NodeCredentials, World, channel, open_session, signing_request};
 use super::group::{TestHost, add_label, has_label, join_host, leader, new_cluster, shut_down, three_hosts, wait_for};
 use super::services::{replicated, run_agent};
-use crate::store::fixture::{self, node, service};
-use crate::store::{Change, Store, Transaction};
-use crate::{Manager, sys};
+use crate::Manager;
+use crate::fixture::records::{self, node, service};
+use skep_manager_state::store::{Change, Store, Transaction};
+use skep_manager_state::sys;
 
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 
@@ -105,7 +106,7 @@ async fn new_service_starts_quickly_among_five_thousand_services() {
     let mut agents = JoinSet::new();
     agents.spawn(run_agent(agent));
     for hundred in 0..50 {
-        let create = |number| fixture::create(service(number, &format!("s{number}")));
+        let create = |number| records::create(service(number, &format!("s{number}")));
         world.propose((hundred * 100..(hundred + 1) * 100).map(create).collect()).await;
     }
     wait_for("all services to run", || running(&world.store) == 5_000).await;

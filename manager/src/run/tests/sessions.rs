@@ -13,7 +13,7 @@ use tonic::Code;
 
 use super::client::World;
 use super::services::{create, replicated};
-use crate::store::Change;
+use skep_manager_state::store::Change;
 
 const LONG_HEARTBEAT: Duration = Duration::from_secs(60);
 const SHORT_HEARTBEAT: Duration = Duration::from_millis(100);

@@ -61,19 +61,23 @@ struct OpenLink {
 }
 
 impl NodeLinks {
-    pub(crate) fn new(store: Store) -> Self {
+    /// Creates a table without links.
+    pub fn new(store: Store) -> Self {
         Self { store, open: Arc::default() }
     }
 
     /// Returns the nodes that have a link, each with the time at which it was opened.
-    pub(crate) fn linked(&self) -> BTreeMap<NodeId, Moment> {
+    pub fn linked(&self) -> BTreeMap<NodeId, Moment> {
         let mut open = self.open.lock();
         open.retain(|_, link| !link.ended.is_cancelled());
         open.iter().map(|(node, link)| (*node, link.opened_at)).collect()
     }
 
     /// Makes a call to a node, and waits at most `limit` for its answer or for the beginning of its stream.
-    pub(crate) async fn ask<T, F: Future<Output = Result<Response<T>, Status>>>(
+    ///
+    /// # Errors
+    /// If the node has no link, is late, or refuses the call.
+    pub async fn ask<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         node: NodeId,
         limit: Duration,
@@ -104,7 +108,7 @@ impl NodeLinks {
     }
 
     /// Ends the links of lost and removed nodes, long before TCP would, and at last all links.
-    pub(crate) async fn run(self, stop: CancellationToken) {
+    pub async fn run(self, stop: CancellationToken) {
         let mut subscription = self.store.subscribe_to(Topics { nodes: true, ..Topics::NONE });
         while let Some(changed) = stop.run_until_cancelled(subscription.changed()).await {
             let state = self.store.read();

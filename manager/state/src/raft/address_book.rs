@@ -105,7 +105,7 @@ mod tests {
     use skep_proto::model::{ManagerStatus, Moment};
 
     use super::*;
-    use crate::store::fixture::{node, transaction};
+    use crate::fixture::records::{node, transaction};
     use crate::store::{Change, ChangedObjects};
 
     #[test]

@@ -162,7 +162,7 @@ impl Raft {
     /// Transfers leadership to the most up-to-date other member, and waits for a limited time until
     /// that member is the leader. Does nothing if this member is not the leader or is the only
     /// member.
-    pub(crate) async fn resign(&self) {
+    pub async fn resign(&self) {
         let mut leadership = self.leadership.clone();
         if !leadership.borrow().is_leader || self.handle.group.borrow().members.len() < 2 {
             return;

@@ -57,7 +57,7 @@ impl AuditLog {
 impl State {
     /// Returns whether a word may select the object of this kind whose id begins with it. A short word
     /// that was a name must not, or the repeated removal of `blog` could remove another object.
-    pub(crate) fn is_id_prefix(&self, kind: &str, word: &str) -> bool {
+    pub fn is_id_prefix(&self, kind: &str, word: &str) -> bool {
         word.len() >= UNLIKE_NAMES_FROM
             || (word.len() >= ID_PREFIX_MIN && !self.audit.mentions(&format!("{kind} {word}").to_ascii_lowercase()))
     }

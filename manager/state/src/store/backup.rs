@@ -80,7 +80,7 @@ mod tests {
     use std::assert_matches;
 
     use super::*;
-    use crate::store::fixture::node;
+    use crate::fixture::records::node;
 
     fn part(part: Part) -> pb::BackupPart {
         pb::BackupPart { part: Some(part) }

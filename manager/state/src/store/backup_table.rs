@@ -88,7 +88,7 @@ impl Change {
 
     /// Returns the change that removes a record about backups.
     #[must_use]
-    pub(crate) fn remove_backup(record: Record) -> Self {
+    pub fn remove_backup(record: Record) -> Self {
         Self::SetBackupRecord(Box::new(pb::BackupRecord { record: Some(record), is_removed: true }))
     }
 }
@@ -141,7 +141,7 @@ impl State {
 
     /// Returns the record of the data with this id.
     #[must_use]
-    pub(crate) fn backup_of_data(&self, id: DataId) -> Option<&pb::VolumeBackup> {
+    pub fn backup_of_data(&self, id: DataId) -> Option<&pb::VolumeBackup> {
         let (found, name) = self.backups.by_data.range((id.get(), String::new())..).next()?;
         self.volume_backup(name).filter(|_| *found == id.get())
     }
@@ -153,12 +153,12 @@ impl State {
 
     /// Returns one backup job.
     #[must_use]
-    pub(crate) fn backup_job(&self, id: &str) -> Option<&pb::BackupJob> {
+    pub fn backup_job(&self, id: &str) -> Option<&pb::BackupJob> {
         self.backups.jobs.get(id).map(Arc::as_ref)
     }
 
     /// Returns the active backup jobs of a node. A job of an earlier epoch gives no right.
-    pub(crate) fn backup_jobs_on(&self, node: NodeId) -> impl Iterator<Item = &pb::BackupJob> {
+    pub fn backup_jobs_on(&self, node: NodeId) -> impl Iterator<Item = &pb::BackupJob> {
         let epoch = self.cluster().map_or(0, |cluster| cluster.epoch.0);
         let ids = self.backups.by_node.range((node, String::new())..).take_while(move |(other, _)| *other == node);
         ids.filter_map(|(_, id)| self.backup_job(id)).filter(move |job| job.epoch == epoch)
@@ -167,7 +167,7 @@ impl State {
 
 impl State {
     /// Returns whether a task uses data that a restore replaces. `node` is its node, if that is known.
-    pub(crate) fn is_user_of_restore(&self, job: &pb::BackupJob, task: &Task, node: Option<NodeId>) -> bool {
+    pub fn is_user_of_restore(&self, job: &pb::BackupJob, task: &Task, node: Option<NodeId>) -> bool {
         job.volumes.iter().any(|volume| {
             self.mounts_source(task, job.node_id(), &volume.source)
                 && node.is_none_or(|node| node == job.node_id() || volume.former_nodes.contains(&node.to_bytes()))
@@ -175,7 +175,7 @@ impl State {
     }
 
     /// Returns whether a task would mount a volume or a host path on a node.
-    pub(crate) fn mounts_source(&self, task: &Task, node: NodeId, source: &str) -> bool {
+    pub fn mounts_source(&self, task: &Task, node: NodeId, source: &str) -> bool {
         if let Some(anonymous) = ImageVolumeSource::parse(source) {
             return anonymous.service == task.service;
         }
@@ -195,7 +195,7 @@ impl State {
     }
 
     /// Returns the restores whose users must wait.
-    pub(crate) fn holding_restores(&self) -> impl Iterator<Item = &pb::BackupJob> {
+    pub fn holding_restores(&self) -> impl Iterator<Item = &pb::BackupJob> {
         self.backups.holding.iter().filter_map(|id| self.backup_job(id))
     }
 }

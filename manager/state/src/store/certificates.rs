@@ -14,11 +14,11 @@ use skep_proto::pb::{
 use super::{Change, State};
 
 /// The value of the ACME directory with which the leader orders and renews nothing.
-pub(crate) const ACME_OFF: &str = "off";
+pub const ACME_OFF: &str = "off";
 
 /// A change of the certificates. `Debug` omits the keys.
 #[derive(Clone, PartialEq)]
-pub struct CertificateChange(pub(crate) Box<CertificateUpdate>);
+pub struct CertificateChange(pub Box<CertificateUpdate>);
 
 impl fmt::Debug for CertificateChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -27,16 +27,19 @@ impl fmt::Debug for CertificateChange {
 }
 
 impl Change {
-    pub(crate) fn certificates(update: CertificateUpdate) -> Self {
+    /// Returns the change that stores this update.
+    pub fn certificates(update: CertificateUpdate) -> Self {
         Self::SetCertificates(CertificateChange(Box::new(update)))
     }
 }
 
 /// The accounts, the internal CA, and a record for each host. `Debug` omits the keys.
 #[derive(Clone, Default)]
-pub(crate) struct CertificateTable {
-    pub(crate) issuers: CertificateIssuers,
-    pub(crate) hosts: BTreeMap<String, Arc<HostRecord>>,
+pub struct CertificateTable {
+    /// The CAs and their accounts.
+    pub issuers: CertificateIssuers,
+    /// The certificates and orders of each host.
+    pub hosts: BTreeMap<String, Arc<HostRecord>>,
 }
 
 impl fmt::Debug for CertificateTable {
@@ -54,7 +57,7 @@ impl CertificateTable {
     }
 
     /// Returns the record of the wildcard that stands for a host.
-    pub(crate) fn wildcard_above(&self, host: &str) -> Option<&HostRecord> {
+    pub fn wildcard_above(&self, host: &str) -> Option<&HostRecord> {
         self.hosts.get(&wildcard_of(host)?).map(AsRef::as_ref)
     }
 
@@ -147,27 +150,27 @@ fn secret_failure(record: &HostRecord, now: Moment) -> CertificateStatus {
 
 impl State {
     /// Returns the certificate that the edges must use for each host and wildcard.
-    pub(crate) fn served_certificates(&self) -> impl Iterator<Item = (&str, &CertificateWithKey)> {
+    pub fn served_certificates(&self) -> impl Iterator<Item = (&str, &CertificateWithKey)> {
         let table = &*self.certificates;
         table.hosts.values().filter_map(|record| Some((record.host.as_str(), table.served(record)?.pem.as_ref()?)))
     }
 
     /// Returns the challenge by which the leader recognizes the edges of its swarm.
     #[must_use]
-    pub(crate) fn own_challenge(&self) -> AcmeChallenge {
+    pub fn own_challenge(&self) -> AcmeChallenge {
         let id = self.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default();
         AcmeChallenge { token: "skep-self-check".to_owned(), key_authorization: id, ..Default::default() }
     }
 
     /// Returns all challenges that the edges must answer over HTTP or TLS.
     #[must_use]
-    pub(crate) fn acme_challenges(&self) -> Vec<AcmeChallenge> {
+    pub fn acme_challenges(&self) -> Vec<AcmeChallenge> {
         let open = self.certificates.hosts.values().filter_map(|record| record.order.as_ref()?.challenge.clone());
         open.filter(|it| !is_public_wildcard(&it.host)).chain([self.own_challenge()]).collect()
     }
 
     /// Returns the zone of each wildcard that needs the CA. Its first value is that of the self-check.
-    pub(crate) fn challenge_zones(&self) -> impl Iterator<Item = ChallengeZone> {
+    pub fn challenge_zones(&self) -> impl Iterator<Item = ChallengeZone> {
         let is_off = self.certificates.issuers.acme.as_ref().is_some_and(|acme| acme.directory == ACME_OFF);
         let is_open = !is_off && !self.publishes_dns_port();
         let ordered =
@@ -180,14 +183,14 @@ impl State {
     }
 
     /// Returns whether a service has port 53. A node could take it while the service's task restarts.
-    pub(crate) fn publishes_dns_port(&self) -> bool {
+    pub fn publishes_dns_port(&self) -> bool {
         let is_taken = |protocol| self.port_conflicts(protocol, 53, PublishMode::Ingress).next().is_some();
         is_taken(Protocol::Udp) || is_taken(Protocol::Tcp)
     }
 
     /// Returns the status of the certificate for the host of a route with TLS.
     #[must_use]
-    pub(crate) fn certificate_status(&self, host: &str, now: Moment) -> CertificateStatus {
+    pub fn certificate_status(&self, host: &str, now: Moment) -> CertificateStatus {
         match self.certificates.hosts.get(host) {
             Some(record) => self.certificates.status(record, now),
             None => CertificateStatus { host: host.to_owned(), ..Default::default() },

@@ -99,7 +99,7 @@ impl Change {
 
     /// Returns whether the change creates an additional task, as opposed to a replacement.
     #[must_use]
-    pub(crate) fn adds_task(&self) -> bool {
+    pub fn adds_task(&self) -> bool {
         matches!(self, Self::CreateTask(task) if task.replaces.is_none())
     }
 }
@@ -375,7 +375,7 @@ impl Change {
     /// Returns the feature level that this change needs, or `None` if `level` is high enough. A manager of the last
     /// release would skip a newer field, and its state would then differ.
     #[must_use]
-    pub(crate) fn missing_level(&self, level: FeatureLevel) -> Option<FeatureLevel> {
+    pub fn missing_level(&self, level: FeatureLevel) -> Option<FeatureLevel> {
         if level >= feature::NEWEST || matches!(self, Self::RaiseFeatureLevel(_)) {
             return None;
         }

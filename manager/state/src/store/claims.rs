@@ -60,7 +60,7 @@ pub struct DataClaim {
 
 /// What a claim means to its slot. The stored fields can say several of these; the first one counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ClaimState {
+pub enum ClaimState {
     /// The service was removed before it wrote a file. The claim counts again if its node reports one.
     Void,
     /// The service waits, because its rival writes the data.
@@ -86,27 +86,28 @@ pub struct ClaimUpdate {
 
 impl State {
     /// Returns the claims of all slots.
-    pub(crate) fn claims(&self) -> &ClaimTable {
+    pub fn claims(&self) -> &ClaimTable {
         &self.claims
     }
 }
 
 /// The source, the slot and the service of a claim.
-pub(crate) type ClaimKey = (String, Slot, String);
+pub type ClaimKey = (String, Slot, String);
 
 impl DataClaim {
     /// The node of a claim that lets its slot start on new data on any node.
-    pub(crate) const ANY_NODE: NodeId = NodeId::new(0);
+    pub const ANY_NODE: NodeId = NodeId::new(0);
 
     /// The mark of a copy that its node has not reported.
-    pub(crate) const ASSUMED: DataMark = DataMark { id: None, generation: 0, content: DataContent::Filled };
+    pub const ASSUMED: DataMark = DataMark { id: None, generation: 0, content: DataContent::Filled };
 
-    pub(crate) fn key(&self) -> ClaimKey {
+    /// Returns what distinguishes this claim from all others.
+    pub fn key(&self) -> ClaimKey {
         (self.source.clone(), self.slot, self.service.clone())
     }
 
     /// Returns what the claim means to its slot.
-    pub(crate) fn state(&self) -> ClaimState {
+    pub fn state(&self) -> ClaimState {
         let states = [
             (self.is_void(), ClaimState::Void),
             (self.is_hold(), ClaimState::Held),
@@ -118,61 +119,61 @@ impl DataClaim {
     }
 
     /// Returns the node with the copy, or `None` if the slot has no copy yet.
-    pub(crate) fn place(&self) -> Option<NodeId> {
+    pub fn place(&self) -> Option<NodeId> {
         Some(self.node).filter(|node| *node != Self::ANY_NODE)
     }
 
     /// Returns whether the claim names a rival.
-    pub(crate) fn is_hold(&self) -> bool {
+    pub fn is_hold(&self) -> bool {
         !self.rival.is_empty()
     }
 
     /// Returns whether the service was removed.
-    pub(crate) fn is_left(&self) -> bool {
+    pub fn is_left(&self) -> bool {
         self.left > 0
     }
 
     /// Returns this claim with the history of another claim on the same copy.
-    pub(crate) fn with_history_of(self, other: &Self) -> Self {
+    pub fn with_history_of(self, other: &Self) -> Self {
         Self { since: other.since, epoch: other.epoch, replaces: other.replaces, ..self }
     }
 
     /// Returns whether the slot has written files to its copy.
-    pub(crate) fn is_filled(&self) -> bool {
+    pub fn is_filled(&self) -> bool {
         self.mark.content != DataContent::Empty
     }
 
     /// Returns whether the slot has run on a copy that its node has not reported. Such a copy counts as filled.
-    pub(crate) fn is_assumed(&self) -> bool {
+    pub fn is_assumed(&self) -> bool {
         self.mark.id.is_none() && self.is_filled()
     }
 
     /// Returns whether the service has ceased to mount the data. It is then no longer one of its writers.
-    pub(crate) fn is_abandoned(&self) -> bool {
+    pub fn is_abandoned(&self) -> bool {
         self.abandoned_turn > 0
     }
 
     /// Returns a key that sorts the claims of a slot at one path by their last use. `since` alone does not,
     /// because a rollback returns to an earlier claim.
-    pub(crate) fn last_use(&self) -> (bool, u64, u64) {
+    pub fn last_use(&self) -> (bool, u64, u64) {
         (!self.is_abandoned(), self.abandoned_turn, self.since)
     }
 
     /// Returns whether the claim names a rival, and no copy.
-    pub(crate) fn only_waits(&self) -> bool {
+    pub fn only_waits(&self) -> bool {
         self.is_hold() && self.place().is_none()
     }
 
     /// Returns whether the service was removed before it wrote a file. Such a claim counts only if
     /// the last report of its node still shows files.
-    pub(crate) fn is_void(&self) -> bool {
+    pub fn is_void(&self) -> bool {
         self.is_left() && !self.is_filled()
     }
 }
 
 /// All claims, with indexes by service and by node.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ClaimTable {
+pub struct ClaimTable {
     claims: BTreeMap<ClaimKey, Arc<DataClaim>>,
     /// The keys are the service, the slot and the source.
     by_service: BTreeMap<ClaimKey, Arc<DataClaim>>,
@@ -185,7 +186,7 @@ pub(crate) struct ClaimTable {
 
 impl ClaimTable {
     /// Stores a claim, or removes it if `claim` is `None`. Returns the previous one.
-    pub(super) fn set(&mut self, key: ClaimKey, claim: Option<Arc<DataClaim>>) -> Option<Arc<DataClaim>> {
+    pub fn set(&mut self, key: ClaimKey, claim: Option<Arc<DataClaim>>) -> Option<Arc<DataClaim>> {
         self.writes += 1;
         let reversed = (key.2.clone(), key.1, key.0.clone());
         let before = self.claims.remove(&key);
@@ -205,59 +206,59 @@ impl ClaimTable {
     }
 
     /// Returns a number that changes with each write.
-    pub(crate) fn writes(&self) -> u64 {
+    pub fn writes(&self) -> u64 {
         self.writes
     }
 
     /// Returns all claims.
-    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<DataClaim>> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<DataClaim>> {
         self.claims.values()
     }
 
     /// Returns the claim of one slot of a service on a source.
-    pub(crate) fn get(&self, source: &str, slot: Slot, service: &str) -> Option<&DataClaim> {
+    pub fn get(&self, source: &str, slot: Slot, service: &str) -> Option<&DataClaim> {
         self.claims.get(&(source.to_owned(), slot, service.to_owned())).map(Arc::as_ref)
     }
 
     /// Returns the claims on a source, ordered by slot.
-    pub(crate) fn on_source<'a>(&'a self, source: &str) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
+    pub fn on_source<'a>(&'a self, source: &str) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
         starting_at(&self.claims, source, Slot::Replica(0))
     }
 
     /// Returns the claims on a source, without those of global services, which never leave their nodes.
-    pub(crate) fn of_replicas<'a>(&'a self, source: &str) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
+    pub fn of_replicas<'a>(&'a self, source: &str) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
         self.on_source(source).take_while(|claim| matches!(claim.slot, Slot::Replica(_)))
     }
 
     /// Returns the source of each claim whose source has this prefix.
-    pub(crate) fn sources_with<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    pub fn sources_with<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a str> + use<'a> {
         let prefix = prefix.to_owned();
         let later = self.claims.range((prefix.clone(), Slot::Replica(0), String::new())..);
         later.map(|(key, _)| key.0.as_str()).take_while(move |source| source.starts_with(&prefix))
     }
 
     /// Returns the claims that one slot of any service has on a source.
-    pub(crate) fn on_slot<'a>(&'a self, source: &str, slot: Slot) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
+    pub fn on_slot<'a>(&'a self, source: &str, slot: Slot) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
         starting_at(&self.claims, source, slot).take_while(move |claim| claim.slot == slot)
     }
 
     /// Returns the claims of a service, ordered by slot.
-    pub(crate) fn of_service<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
+    pub fn of_service<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
         starting_at(&self.by_service, name, Slot::Replica(0))
     }
 
     /// Returns the claims of one slot of a service.
-    pub(crate) fn of_slot<'a>(&'a self, name: &str, slot: Slot) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
+    pub fn of_slot<'a>(&'a self, name: &str, slot: Slot) -> impl Iterator<Item = &'a DataClaim> + use<'a> {
         starting_at(&self.by_service, name, slot).take_while(move |claim| claim.slot == slot)
     }
 
     /// Returns the nodes with this hostname that have or had claims.
-    pub(crate) fn nodes_named(&self, hostname: &str) -> impl Iterator<Item = NodeId> + use<'_> {
+    pub fn nodes_named(&self, hostname: &str) -> impl Iterator<Item = NodeId> + use<'_> {
         self.by_hostname.get(hostname).into_iter().flatten().copied()
     }
 
     /// Returns the claims whose slots have last used their data on a node, ordered by source.
-    pub(crate) fn on_node(&self, node: NodeId) -> impl Iterator<Item = &DataClaim> {
+    pub fn on_node(&self, node: NodeId) -> impl Iterator<Item = &DataClaim> {
         self.by_node.get(&node).into_iter().flat_map(BTreeMap::values).map(Arc::as_ref)
     }
 }

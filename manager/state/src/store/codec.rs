@@ -30,7 +30,7 @@ pub fn encode(transactions: &[Transaction]) -> Vec<u8> {
 /// Encodes transactions and appends them to `bytes`, which may already contain an encoded log
 /// entry. The result is a single entry with the old transactions followed by the new ones. Returns
 /// the new transactions as protobuf messages, which can be passed to [`read_messages`].
-pub(crate) fn append_encoded(bytes: &mut Vec<u8>, transactions: &[Transaction]) -> Vec<pb::Transaction> {
+pub fn append_encoded(bytes: &mut Vec<u8>, transactions: &[Transaction]) -> Vec<pb::Transaction> {
     let entry = pb::Entry { transactions: transactions.iter().map(Into::into).collect() };
     bytes.reserve(entry.encoded_len());
     entry.encode_raw(bytes);

@@ -85,17 +85,17 @@ fn sources(service: &Service) -> BTreeSet<String> {
 
 impl State {
     /// Returns the reported sources with this prefix.
-    pub(crate) fn reported_sources<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    pub fn reported_sources<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a str> + use<'a> {
         self.data.sources_with(prefix)
     }
 
     /// Returns the services that are being removed, and still have tasks.
-    pub(crate) fn removed_services(&self) -> impl Iterator<Item = &Service> {
+    pub fn removed_services(&self) -> impl Iterator<Item = &Service> {
         self.removing.iter().filter_map(|id| self.service(*id)).map(AsRef::as_ref)
     }
 
     /// Returns the nodes that have reported a source, ordered by id.
-    pub(crate) fn data_holders(&self, source: &str) -> impl Iterator<Item = (NodeId, DataKind)> + use<'_> {
+    pub fn data_holders(&self, source: &str) -> impl Iterator<Item = (NodeId, DataKind)> + use<'_> {
         self.data.holders.get(source).into_iter().flatten().map(|(node, kind)| (*node, *kind))
     }
 

@@ -119,7 +119,7 @@ impl ResolvedFiles {
     /// Returns whether the tasks of a service get a signal for a new version of an object, because a
     /// template with a signal includes the object.
     #[must_use]
-    pub(crate) fn has_signalled_template_with(&self, spec: &ServiceSpec, id: ObjectId) -> bool {
+    pub fn has_signalled_template_with(&self, spec: &ServiceSpec, id: ObjectId) -> bool {
         let is_included = Cell::new(false);
         let note =
             |file: &FileReference| is_included.set(is_included.get() || (file.id, file.version) == (Some(id), None));
@@ -204,7 +204,7 @@ impl State {
     ///
     /// # Errors
     /// If an object or a version does not exist.
-    pub(crate) fn files_of(&self, container: &ContainerSpec) -> Result<ResolvedFiles, FileError> {
+    pub fn files_of(&self, container: &ContainerSpec) -> Result<ResolvedFiles, FileError> {
         let file = |(kind, file): (_, &FileReference)| Ok((file.clone(), Arc::clone(self.referenced(kind, file)?)));
         let files: Vec<_> = container.files().map(file).collect::<Result<_, FileError>>()?;
         let has_template = files.iter().any(|(_, object)| is_template(object));
@@ -243,7 +243,7 @@ impl State {
     /// Returns the services that still need an object, each with its reference to the object. A
     /// service needs the object if one of these specs refers to it: the current spec, an older spec
     /// whose tasks should still run, or the rollback target of an unfinished update.
-    pub(crate) fn file_users(&self, id: ObjectId) -> Vec<(&Arc<Service>, &FileReference)> {
+    pub fn file_users(&self, id: ObjectId) -> Vec<(&Arc<Service>, &FileReference)> {
         let is_wanted = |(_, file): &(ObjectKind, &FileReference)| file.id == Some(id);
         let mut users = Vec::new();
         for service in self.services_with_file(id) {

@@ -15,7 +15,7 @@ pub(super) type FormerTable = BTreeMap<(String, String), Arc<pb::FormerService>>
 
 impl State {
     /// Returns the records of a stack. Their services may have returned in an unfinished deploy.
-    pub(crate) fn former_services(&self, stack: &str) -> impl Iterator<Item = &Arc<pb::FormerService>> + use<'_> {
+    pub fn former_services(&self, stack: &str) -> impl Iterator<Item = &Arc<pb::FormerService>> + use<'_> {
         let stack = stack.to_ascii_lowercase();
         let later = self.former.range((stack.clone(), String::new())..);
         later.take_while(move |(key, _)| key.0 == stack).map(|(_, record)| record)
@@ -39,7 +39,7 @@ impl State {
 }
 
 /// Returns the record that removes another one from the state.
-pub(crate) fn forgotten(record: &pb::FormerService) -> pb::FormerService {
+pub fn forgotten(record: &pb::FormerService) -> pb::FormerService {
     pb::FormerService {
         stack: record.stack.clone(),
         name: record.name.clone(),

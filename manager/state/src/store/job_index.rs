@@ -20,7 +20,7 @@ pub struct JobIndex {
 
 impl JobIndex {
     /// Returns the numbers of the open (unfinished) slots, in order.
-    pub(crate) fn open_slots(&self) -> impl Iterator<Item = u32> {
+    pub fn open_slots(&self) -> impl Iterator<Item = u32> {
         self.open.iter().copied()
     }
 
@@ -37,7 +37,7 @@ impl JobIndex {
 
     /// Returns the slot numbers from 1 to `total` that this job run still has to finish. Skips each
     /// closed (finished) slot that has a successful task of the run.
-    pub(crate) fn remaining_slots(&self, run: u64, total: u32) -> impl Iterator<Item = u32> {
+    pub fn remaining_slots(&self, run: u64, total: u32) -> impl Iterator<Item = u32> {
         let closed = self.closed.get(&run);
         let first_from = move |number: u32| match closed.and_then(|slots| slots.range_of(number)) {
             Some((_, last)) => last.checked_add(1),

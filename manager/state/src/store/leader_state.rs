@@ -36,13 +36,15 @@ pub struct LeaderState {
     pub usage: super::usage::UsageRound,
     /// The CPU and memory use of all services, and the disks of the nodes.
     pub load: super::load::ClusterLoad,
-    pub(crate) notes: super::task_notes::TaskNotes,
-    pub(crate) recoveries: Vec<pb::RecoveryNote>,
+    /// Why tasks wait or have moved.
+    pub notes: super::task_notes::TaskNotes,
+    /// What the leader intends to do about the data of lost nodes.
+    pub recoveries: Vec<pb::RecoveryNote>,
 }
 
 impl LeaderState {
     /// Returns what the leader does about the lost data of a service, unless it is back.
-    pub(crate) fn recovery(&self, service: &str) -> Option<&pb::RecoveryNote> {
+    pub fn recovery(&self, service: &str) -> Option<&pb::RecoveryNote> {
         let mut open = self.recoveries.iter().filter(|it| it.stage() != pb::RecoveryStage::Done);
         open.find(|it| it.services.iter().any(|name| name == service))
     }
@@ -68,7 +70,7 @@ impl LeaderState {
     }
 
     /// Returns the address of a running machine that has a copy of the node's disk.
-    pub(crate) fn copy_address(&self, node: NodeId, now: Moment) -> Option<&str> {
+    pub fn copy_address(&self, node: NodeId, now: Moment) -> Option<&str> {
         self.copies.get(&node).filter(|(_, at)| at.0.abs_diff(now.0) < COPY_LIFE_MS).map(|(address, _)| &**address)
     }
 
@@ -86,7 +88,7 @@ impl LeaderState {
 
     /// Returns whether the node must renew its certificate now.
     #[must_use]
-    pub(crate) fn must_renew(&self, node: NodeId) -> bool {
+    pub fn must_renew(&self, node: NodeId) -> bool {
         self.renewals.contains(&node)
     }
 
@@ -147,7 +149,7 @@ impl LeaderState {
     }
 
     /// Replaces all reasons why tasks wait. Returns the services whose reasons changed.
-    pub(crate) fn set_waiting_reasons(&mut self, waiting: Vec<(WaitingGroup, PlacementWait)>) -> BTreeSet<ServiceId> {
+    pub fn set_waiting_reasons(&mut self, waiting: Vec<(WaitingGroup, PlacementWait)>) -> BTreeSet<ServiceId> {
         let before = std::mem::replace(&mut self.waiting, waiting.into_iter().collect());
         let new = self.waiting.iter().filter(|(group, why)| before.get(group) != Some(*why));
         let gone = before.keys().filter(|group| !self.waiting.contains_key(group));

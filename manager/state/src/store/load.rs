@@ -134,7 +134,7 @@ impl ClusterLoad {
     }
 
     /// Returns how many processes the kernel has killed in the running tasks of a service, and since when.
-    pub(crate) fn memory_kills(&self, service: ServiceId) -> Option<(u64, Moment)> {
+    pub fn memory_kills(&self, service: ServiceId) -> Option<(u64, Moment)> {
         let history = self.services.get(&service).filter(|history| history.memory_kills > 0)?;
         Some((history.memory_kills, history.killed?.0))
     }
@@ -162,27 +162,27 @@ impl ClusterLoad {
     }
 
     /// Returns the time for which the history of a node has room, if that is too short, or 0.
-    pub(crate) fn history_hours(&self, node: NodeId) -> u32 {
+    pub fn history_hours(&self, node: NodeId) -> u32 {
         self.reports.get(&node).map_or(0, |report| report.history_hours)
     }
 
     /// Returns the other disks of a node on which services have data.
-    pub(crate) fn data_disks(&self, node: NodeId) -> &[pb::DataDisk] {
+    pub fn data_disks(&self, node: NodeId) -> &[pb::DataDisk] {
         self.reports.get(&node).map_or(&[], |report| &report.data_disks)
     }
 
     /// Returns the CPU and memory use of a node, if the node has reported it recently.
-    pub(crate) fn machine(&self, node: NodeId) -> Option<pb::MachineLoad> {
+    pub fn machine(&self, node: NodeId) -> Option<pb::MachineLoad> {
         self.reports.get(&node)?.machine
     }
 
     /// Returns how long less than a tenth of a node's memory has been available.
-    pub(crate) fn short_of_memory_ms(&self, node: NodeId) -> u64 {
+    pub fn short_of_memory_ms(&self, node: NodeId) -> u64 {
         self.reports.get(&node).and_then(|it| Some(it.at.0.saturating_sub(it.short_since?.0))).unwrap_or(0)
     }
 
     /// Returns the UDP ports on which a node receives nothing, although another node sends test packets.
-    pub(crate) fn unreachable_ports(&self, state: &State, node: &Node) -> Vec<u32> {
+    pub fn unreachable_ports(&self, state: &State, node: &Node) -> Vec<u32> {
         let Some(report) = self.reports.get(&node.id) else { return Vec::new() };
         let number = u32::from(state.networks().number(node.id).unwrap_or(0));
         let is_ready = |node: &Node| node.status.state == NodeState::Ready;
@@ -196,7 +196,7 @@ impl ClusterLoad {
 
     /// Returns whether another node cannot connect to the edge of this one. A node that receives no
     /// packets at all is no witness.
-    pub(crate) fn is_edge_unreachable(&self, state: &State, node: &Node) -> bool {
+    pub fn is_edge_unreachable(&self, state: &State, node: &Node) -> bool {
         let number = u32::from(state.networks().number(node.id).unwrap_or(0));
         let is_ready = |node: &Node| node.status.state == NodeState::Ready;
         let reporters = self.silent_edges.range((number, NodeId::new(0))..).take_while(|it| it.0 == number);
@@ -205,7 +205,7 @@ impl ClusterLoad {
     }
 
     /// Returns the nodes that the others cannot reach.
-    pub(crate) fn unreachable_nodes(&self, state: &State) -> BTreeSet<NodeId> {
+    pub fn unreachable_nodes(&self, state: &State) -> BTreeSet<NodeId> {
         if self.silences.is_empty() && self.silent_edges.is_empty() {
             return BTreeSet::new();
         }
@@ -215,23 +215,23 @@ impl ClusterLoad {
     }
 
     /// Returns whether test packets of a node have passed the tunnel.
-    pub(crate) fn has_working_tunnel(&self, node: NodeId) -> bool {
+    pub fn has_working_tunnel(&self, node: NodeId) -> bool {
         self.reports.get(&node).is_some_and(|it| it.has_working_tunnel)
     }
 
     /// Returns the targets that the confined tasks of a service have recently tried in vain.
-    pub(crate) fn refused_targets(&self, service: ServiceId) -> BTreeSet<SocketAddr> {
+    pub fn refused_targets(&self, service: ServiceId) -> BTreeSet<SocketAddr> {
         let later = self.refused.range((service, (Ipv4Addr::UNSPECIFIED, 0).into(), NodeId::new(0))..);
         later.take_while(|it| it.0 == service).map(|it| it.1).collect()
     }
 
     /// Returns the ports of routes that the firewall of a node closes.
-    pub(crate) fn closed_ports(&self, node: NodeId) -> Vec<u32> {
+    pub fn closed_ports(&self, node: NodeId) -> Vec<u32> {
         self.reports.get(&node).map(|it| it.closed_ports.clone()).unwrap_or_default()
     }
 
     /// Returns the advertised address of a node, if its machine does not have it any more.
-    pub(crate) fn lost_address(&self, node: NodeId) -> Option<IpAddr> {
+    pub fn lost_address(&self, node: NodeId) -> Option<IpAddr> {
         self.reports.get(&node)?.lost_address
     }
 

@@ -76,8 +76,6 @@ mod dry_run;
 mod edit;
 pub mod error;
 mod files;
-#[cfg(test)]
-pub(crate) mod fixture;
 mod former;
 mod freeze;
 mod hosts;
@@ -116,27 +114,28 @@ pub use change::{Change, ObservedStatus, TaskPlacement, Transaction};
 pub use change_log::ChangeLog;
 pub use changed_objects::{ChangedObjects, Topics};
 pub use chunk::{StateBuildError, StateBuilder};
-pub(crate) use claims::{ClaimKey, ClaimState};
+pub use claims::{ClaimKey, ClaimState};
 pub use claims::{ClaimUpdate, DataClaim};
 pub use error::{FULL_DISK_RETRY, NetworkRefusal, ProposeError, Refusal};
 pub use files::{FileError, ResolvedFiles};
-pub(crate) use former::forgotten;
+pub use former::forgotten;
 pub use index::{NodeCapacity, NodeUsage};
 pub use job_index::JobIndex;
 pub use leader_state::{LeaderState, NodeCredentials, RotationProgress, WaitingGroup};
 pub use load::{ClusterLoad, MeasuredLoad};
-pub(crate) use network_index::SMALL_SWARM_MAX;
+pub use migrate::EarlierView;
+pub use network_index::SMALL_SWARM_MAX;
 pub use network_index::{NetworkIndex, NetworkMember, SharedSetting, is_ready};
 pub use placement_wait::PlacementWait;
 pub use read_guard::ReadGuard;
-pub(crate) use releases::{Release, ReleaseFact};
+pub use releases::{Release, ReleaseFact};
 pub use retired::RetiredReason;
-pub(crate) use rule::followers::put_login;
-pub(crate) use rule::route::check_route_overlap;
-pub(crate) use run::one_offs::OneOff;
+pub use rule::followers::put_login;
+pub use rule::route::check_route_overlap;
+pub use run::one_offs::OneOff;
 pub use run::testing;
-pub(crate) use run::turns::UpdateTurn;
-pub(crate) use run::{CallStore, Exemption, Reviewer, update_pause};
+pub use run::turns::UpdateTurn;
+pub use run::{CallStore, Exemption, Reviewer, update_pause};
 pub use run::{
     ChangedTasks, EpochClaim, OutdatedRoot, Proposal, SnapshotReader, SnapshotReplaced, Store, StoreView, Subscription,
     TransactionResult, Watch,

@@ -25,7 +25,7 @@ use super::journal::Journal;
 use super::network_entry::NetworkEntry;
 
 /// Up to this number of nodes, each node gets more peers than it needs. See `dispatcher/peers.rs`.
-pub(crate) const SMALL_SWARM_MAX: usize = 64;
+pub const SMALL_SWARM_MAX: usize = 64;
 
 /// A service, task or container that uses an overlay network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -149,19 +149,19 @@ impl NetworkIndex {
 
     /// Returns whether a task or service is on a network.
     #[must_use]
-    pub(crate) fn has_member(&self, network: ObjectId, member: NetworkMember) -> bool {
+    pub fn has_member(&self, network: ObjectId, member: NetworkMember) -> bool {
         self.networks.get(&network).is_some_and(|entry| entry.members.contains(&member))
     }
 
     /// Returns the members of a network that joined, changed or left after `position`. Returns
     /// `None` if the journal has already dropped some of these changes.
     #[must_use]
-    pub(crate) fn members_since(&self, network: ObjectId, position: u64) -> Option<BTreeSet<NetworkMember>> {
+    pub fn members_since(&self, network: ObjectId, position: u64) -> Option<BTreeSet<NetworkMember>> {
         self.networks.get(&network)?.journal.since(position)
     }
 
     /// Returns the networks on which a node has a live task or an attached container.
-    pub(crate) fn networks_on(&self, node: NodeId) -> impl Iterator<Item = ObjectId> {
+    pub fn networks_on(&self, node: NodeId) -> impl Iterator<Item = ObjectId> {
         self.on_nodes.get(&node).into_iter().flatten().copied()
     }
 
@@ -173,13 +173,13 @@ impl NetworkIndex {
     /// Returns the nodes that joined or left a network after `position`. Returns `None` if the
     /// journal has already dropped some of these changes.
     #[must_use]
-    pub(crate) fn nodes_since(&self, network: ObjectId, position: u64) -> Option<BTreeSet<NodeId>> {
+    pub fn nodes_since(&self, network: ObjectId, position: u64) -> Option<BTreeSet<NodeId>> {
         self.networks.get(&network)?.node_journal.since(position)
     }
 
     /// Returns whether any service has an ingress port.
     #[must_use]
-    pub(crate) fn has_ingress(&self) -> bool {
+    pub fn has_ingress(&self) -> bool {
         !self.ingress.is_empty()
     }
 
@@ -189,7 +189,7 @@ impl NetworkIndex {
     }
 
     /// Returns all [`SharedSetting`]s except the peers.
-    pub(crate) fn port_facts(&self) -> impl Iterator<Item = SharedSetting> {
+    pub fn port_facts(&self) -> impl Iterator<Item = SharedSetting> {
         let ports = self.ingress.keys().copied().map(SharedSetting::Ports);
         ports.chain(self.with_ports.iter().flat_map(|service| self.targets(*service)))
     }
@@ -201,17 +201,17 @@ impl NetworkIndex {
     }
 
     /// Returns the number of nodes that have a node number.
-    pub(crate) fn peer_count(&self) -> usize {
+    pub fn peer_count(&self) -> usize {
         self.peers.len()
     }
 
     /// Returns the nodes to which any other node may pass a client's traffic.
-    pub(crate) fn hosts(&self) -> impl Iterator<Item = NodeId> {
+    pub fn hosts(&self) -> impl Iterator<Item = NodeId> {
         self.hosts.tasks.keys().copied()
     }
 
     /// Returns whether a node is one of [`Self::hosts`].
-    pub(crate) fn is_host(&self, node: NodeId) -> bool {
+    pub fn is_host(&self, node: NodeId) -> bool {
         self.hosts.tasks.contains_key(&node)
     }
 
@@ -225,7 +225,7 @@ impl NetworkIndex {
     /// Returns the [`SharedSetting`]s that changed after `position`, or `None` if the journal has
     /// already dropped some of these changes.
     #[must_use]
-    pub(crate) fn settings_since(&self, position: u64) -> Option<BTreeSet<SharedSetting>> {
+    pub fn settings_since(&self, position: u64) -> Option<BTreeSet<SharedSetting>> {
         self.shared.since(position)
     }
 
@@ -236,13 +236,13 @@ impl NetworkIndex {
     }
 
     /// Returns the facts about a node that other nodes need. An unused number has no address.
-    pub(crate) fn described_peer(&self, number: u16) -> pb::NetworkPeer {
+    pub fn described_peer(&self, number: u16) -> pb::NetworkPeer {
         let unused = || pb::NetworkPeer { number: number.into(), ..Default::default() };
         self.peers.get(&number).map_or_else(unused, |(_, peer)| peer.clone())
     }
 
     /// Returns whether the traffic between some nodes may cross the internet.
-    pub(crate) fn has_public_node(&self) -> bool {
+    pub fn has_public_node(&self) -> bool {
         !self.public.is_empty()
     }
 

@@ -12,12 +12,12 @@ pub(super) type PauseTable = BTreeMap<(String, String), Arc<pb::RoutePause>>;
 
 impl State {
     /// Returns all pauses, also those whose routes do not exist at present.
-    pub(crate) fn pauses(&self) -> impl Iterator<Item = &pb::RoutePause> {
+    pub fn pauses(&self) -> impl Iterator<Item = &pb::RoutePause> {
         self.pauses.values().map(AsRef::as_ref)
     }
 
     /// Returns one pause. `stack` is empty outside of stacks, and `host` is empty for a whole stack.
-    pub(crate) fn pause(&self, stack: &str, host: &str) -> Option<&pb::RoutePause> {
+    pub fn pause(&self, stack: &str, host: &str) -> Option<&pb::RoutePause> {
         self.pauses.get(&(stack.to_ascii_lowercase(), host.to_owned())).map(AsRef::as_ref)
     }
 

@@ -10,17 +10,29 @@ use super::{Change, State};
 
 /// A change that can break routes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Release {
-    /// The update of a service. `spec_version` is that of `policy::release_version`.
-    Service { id: ServiceId, spec_version: u64 },
+pub enum Release {
+    /// The update of a service.
+    Service {
+        /// The service.
+        id: ServiceId,
+        /// The version that `release_version` of the platform returns.
+        spec_version: u64,
+    },
     /// The deploy of a stack.
-    Stack { name: String, revision: u64 },
+    Stack {
+        /// The stack.
+        name: String,
+        /// The number of the deploy.
+        revision: u64,
+    },
 }
 
 /// The kinds of records. A release can have one of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ReleaseFact {
+pub enum ReleaseFact {
+    /// The answers of the old version.
     Baseline,
+    /// The failure that has ended the release.
     Failure,
 }
 
@@ -38,12 +50,12 @@ fn key_of(record: &pb::ReleaseRecord) -> ReleaseKey {
 
 impl Release {
     /// Returns the release whose baseline lists the routes of a service that have not answered since they broke.
-    pub(crate) fn of_broken_routes(id: ServiceId) -> Self {
+    pub fn of_broken_routes(id: ServiceId) -> Self {
         Self::Service { id, spec_version: 0 }
     }
 
     /// Returns the service of a release from [`Self::of_broken_routes`].
-    pub(crate) fn broken_service(&self) -> Option<ServiceId> {
+    pub fn broken_service(&self) -> Option<ServiceId> {
         if let Self::Service { id, spec_version: 0 } = self { Some(*id) } else { None }
     }
 
@@ -64,44 +76,44 @@ impl Release {
     }
 
     /// Returns the change that stores the baseline.
-    pub(crate) fn store_baseline(&self, baseline: pb::ReleaseBaseline) -> Change {
+    pub fn store_baseline(&self, baseline: pb::ReleaseBaseline) -> Change {
         Change::SetReleaseRecord(Box::new(pb::ReleaseRecord { baseline: Some(baseline), ..self.record() }))
     }
 
     /// Returns the change that stores the failure of a wait.
-    pub(crate) fn store_failure(&self, failure: String) -> Change {
+    pub fn store_failure(&self, failure: String) -> Change {
         Change::SetReleaseRecord(Box::new(pb::ReleaseRecord { failure, ..self.record() }))
     }
 
     /// Returns the change that removes a record.
-    pub(crate) fn forget(&self, fact: ReleaseFact) -> Change {
+    pub fn forget(&self, fact: ReleaseFact) -> Change {
         Change::SetReleaseRecord(Box::new(self.removal(fact)))
     }
 }
 
 impl State {
     /// Returns the answers that the routes gave before a release.
-    pub(crate) fn release_baseline(&self, release: &Release) -> Option<&pb::ReleaseBaseline> {
+    pub fn release_baseline(&self, release: &Release) -> Option<&pb::ReleaseBaseline> {
         self.releases.get(&(release.clone(), ReleaseFact::Baseline))?.baseline.as_ref()
     }
 
     /// Returns all stored baselines.
-    pub(crate) fn release_baselines(&self) -> impl Iterator<Item = (&Release, &pb::ReleaseBaseline)> {
+    pub fn release_baselines(&self) -> impl Iterator<Item = (&Release, &pb::ReleaseBaseline)> {
         self.releases.iter().filter_map(|((release, _), record)| Some((release, record.baseline.as_ref()?)))
     }
 
     /// Returns why a wait for a completed update has failed, or an empty text.
-    pub(crate) fn release_failure(&self, release: Release) -> &str {
+    pub fn release_failure(&self, release: Release) -> &str {
         self.releases.get(&(release, ReleaseFact::Failure)).map_or("", |record| &record.failure)
     }
 
     /// Returns whether a release has broken a route of a stack, and it has not answered since.
-    pub(crate) fn has_broken_routes(&self, stack: &str) -> bool {
+    pub fn has_broken_routes(&self, stack: &str) -> bool {
         self.services_of_stack(stack).any(|it| self.release_baseline(&Release::of_broken_routes(it.id)).is_some())
     }
 
     /// Returns the changes that remove the records of ended trials, and the failures that no history shows.
-    pub(crate) fn outdated_release_records(&self, is_on_trial: impl Fn(&Release) -> bool) -> Vec<Change> {
+    pub fn outdated_release_records(&self, is_on_trial: impl Fn(&Release) -> bool) -> Vec<Change> {
         let is_needed = |key: &ReleaseKey| match key {
             (Release::Service { id, spec_version: 0 }, _) => self.service(*id).is_some(),
             (release, ReleaseFact::Baseline) | (release @ Release::Stack { .. }, _) => is_on_trial(release),

@@ -4,9 +4,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use prost::Message;
-use skep_proto::model::data::is_shared_filesystem;
 use skep_proto::model::follow::TOKEN_PREFIX;
-use skep_proto::model::{ApiToken, Cluster, Moment, Mount, MountKind, Node, NodeState, Service};
+use skep_proto::model::{ApiToken, Cluster, Moment, Node, NodeState, Service};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupTargetMode};
 
@@ -44,7 +43,7 @@ impl State {
     }
 
     /// Ends the logins of a restored state, because an admin may have ended some since the backup.
-    pub(crate) fn end_logins(&mut self) {
+    pub fn end_logins(&mut self) {
         self.api_tokens.retain(|_, token| token.rule_name().is_none());
     }
 
@@ -61,7 +60,7 @@ impl State {
     }
 
     /// Replaces the join tokens of a restored state, because an admin may have rotated them since the backup.
-    pub(crate) fn replace_join_tokens(&mut self, renew: impl Fn(&str) -> String) {
+    pub fn replace_join_tokens(&mut self, renew: impl Fn(&str) -> String) {
         let Some(mut cluster) = self.cluster().map(|it| Cluster::clone(it)) else { return };
         (cluster.worker_token, cluster.manager_token) = (renew(&cluster.worker_token), renew(&cluster.manager_token));
         cluster.grants.clear();
@@ -74,7 +73,7 @@ impl State {
     }
 
     /// Keeps a restored swarm from writing to its backup targets. A trial stays a trial.
-    pub(crate) fn restrict_backup_targets(&mut self, mode: BackupTargetMode) {
+    pub fn restrict_backup_targets(&mut self, mode: BackupTargetMode) {
         for target in self.backup_targets().cloned().collect::<Vec<_>>() {
             self.set_backup_target(pb::BackupTarget { mode: target.mode().max(mode).into(), ..target });
         }
@@ -96,7 +95,10 @@ impl State {
     /// Makes this the state of another swarm, with the id and the keys of `fresh`. Neither swarm accepts
     /// the nodes or the epochs of the other. Removes the services that would write to the files of the
     /// original, as `writes_shared` says, or use the network of their node. Returns their names.
-    pub(crate) fn separate(
+    ///
+    /// # Errors
+    /// If the state refuses one of these changes.
+    pub fn separate(
         &mut self,
         fresh: Cluster,
         writes_shared: impl Fn(&Self, &Service) -> bool,

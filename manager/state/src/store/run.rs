@@ -36,11 +36,11 @@ use super::retired::RetiredReason;
 use super::state::State;
 use crate::feature;
 pub use epochs::EpochClaim;
-pub(crate) use publish::update_pause;
+pub use publish::update_pause;
 use publish::{Subscribers, WatchRegistry};
 pub use publish::{Subscription, Watch};
 pub use recent_changes::ChangedTasks;
-pub(crate) use review::{CallStore, Exemption, Reviewer};
+pub use review::{CallStore, Exemption, Reviewer};
 pub use snapshot::{SnapshotReader, SnapshotReplaced};
 pub use trust_mismatch::OutdatedRoot;
 pub use view::StoreView;
@@ -189,7 +189,7 @@ impl Store {
     }
 
     /// Returns the value of [`Self::set_cut_off`].
-    pub(crate) fn is_cut_off(&self) -> bool {
+    pub fn is_cut_off(&self) -> bool {
         self.inner.is_cut_off.load(Ordering::Relaxed)
     }
 
@@ -198,7 +198,7 @@ impl Store {
     /// # Errors
     /// If the proposal as a whole failed. A refused transaction is not an error: the refusal is
     /// returned as that transaction's result.
-    pub(crate) async fn propose_all(
+    pub async fn propose_all(
         &self,
         mut transactions: Vec<Transaction>,
     ) -> Result<Vec<TransactionResult>, ProposeError> {
@@ -222,7 +222,10 @@ impl Store {
 
     /// Stores the changes that `plan` computes from the state, if there are any, and returns its other result. Plans
     /// again if an object has changed meanwhile.
-    pub(crate) async fn write<T, E: From<ProposeError>>(
+    ///
+    /// # Errors
+    /// If `plan` fails, or its changes are not stored.
+    pub async fn write<T, E: From<ProposeError>>(
         &self,
         mut plan: impl FnMut(&State) -> Result<(Vec<Change>, T), E>,
     ) -> Result<T, E> {
@@ -265,23 +268,23 @@ impl Store {
     }
 
     /// Stores what the leader does about the data of lost nodes.
-    pub(crate) fn set_recoveries(&self, notes: Vec<skep_proto::pb::RecoveryNote>) {
+    pub fn set_recoveries(&self, notes: Vec<skep_proto::pb::RecoveryNote>) {
         self.inner.leader_state.write().recoveries = notes;
     }
 
     /// Stores how far a node's clock is ahead of this manager's clock.
-    pub(crate) fn set_clock_ahead(&self, node: NodeId, ahead_ms: i64) {
+    pub fn set_clock_ahead(&self, node: NodeId, ahead_ms: i64) {
         let state = self.read();
         self.inner.leader_state.write().set_clock_ahead(&state, node, ahead_ms);
     }
 
     /// Records the call from a copy of a node's disk. Returns whether no copy was known.
-    pub(crate) fn record_copy(&self, node: NodeId, address: &str, now: Moment) -> bool {
+    pub fn record_copy(&self, node: NodeId, address: &str, now: Moment) -> bool {
         self.inner.leader_state.write().record_copy(node, address, now)
     }
 
     /// Stores the credentials that a node reported.
-    pub(crate) fn set_credentials(&self, node: NodeId, credentials: NodeCredentials) {
+    pub fn set_credentials(&self, node: NodeId, credentials: NodeCredentials) {
         let state = self.read();
         if self.inner.leader_state.write().set_credentials(&state, node, credentials) {
             self.inner.credentials.send_replace(());
@@ -290,18 +293,18 @@ impl Store {
 
     /// Returns a receiver that is notified when the credentials of a node change.
     #[must_use]
-    pub(crate) fn watch_credentials(&self) -> watch::Receiver<()> {
+    pub fn watch_credentials(&self) -> watch::Receiver<()> {
         self.inner.credentials.subscribe()
     }
 
     /// Sets which nodes must renew their certificates now. The list replaces the previous one.
-    pub(crate) fn request_renewals(&self, nodes: BTreeSet<NodeId>) {
+    pub fn request_renewals(&self, nodes: BTreeSet<NodeId>) {
         let changed = self.inner.leader_state.write().request_renewals(nodes);
         self.inner.nodes.wake(&changed);
     }
 
     /// Sets the progress of the root certificate rotation.
-    pub(crate) fn set_rotation_progress(&self, progress: Option<RotationProgress>) {
+    pub fn set_rotation_progress(&self, progress: Option<RotationProgress>) {
         self.inner.rotation.send_if_modified(|known| {
             let is_new = *known != progress;
             *known = progress;

@@ -39,7 +39,7 @@ impl<'a> StackMasks<'a> {
     }
 
     /// Does the same for the stack of a task.
-    pub(crate) fn hide_for_task(&mut self, task: &Task, message: &str) -> String {
+    pub fn hide_for_task(&mut self, task: &Task, message: &str) -> String {
         let stack = self.state.service(task.service).and_then(|service| stack_of(&service.spec.labels));
         self.hide(stack.unwrap_or_default(), message)
     }

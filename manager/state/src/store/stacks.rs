@@ -7,7 +7,7 @@ use super::state::State;
 
 impl State {
     /// Returns the stack of a service, also while the service is being removed.
-    pub(crate) fn stack_of_service(&self, service: &Service) -> Option<&StackContent> {
+    pub fn stack_of_service(&self, service: &Service) -> Option<&StackContent> {
         Some(self.stack(stack_of(&service.spec.labels)?)?.1)
     }
 
@@ -23,7 +23,7 @@ impl State {
     }
 
     /// Returns whether the stack of a service is asleep, or has begun to stop its services.
-    pub(crate) fn is_in_sleeping_stack(&self, service: &Service) -> bool {
+    pub fn is_in_sleeping_stack(&self, service: &Service) -> bool {
         self.stack_around(service).is_some_and(|stack| !stack.rollout.asleep.is_empty())
     }
 }

@@ -39,12 +39,14 @@ pub struct State {
     pub(super) services: BTreeMap<ServiceId, ServiceEntry>,
     pub(super) tasks: TaskTable,
     pub(super) objects: ObjectTable,
-    pub(crate) certificates: Arc<CertificateTable>,
+    /// The certificates of routes.
+    pub certificates: Arc<CertificateTable>,
     pub(super) api_tokens: BTreeMap<ApiTokenId, Arc<ApiToken>>,
     /// The tokens that are rules for logins.
     pub(super) login_rules: BTreeMap<ApiTokenId, Arc<skep_proto::pb::StoredLoginRule>>,
     pub(super) audit: AuditLog,
-    pub(super) notify: NotifyRecord,
+    /// The webhook, and what it has been told.
+    pub notify: NotifyRecord,
     pub(super) pauses: super::pauses::PauseTable,
     pub(super) followers: super::rule::followers::FollowerTable,
     pub(super) releases: super::releases::ReleaseTable,
@@ -52,7 +54,8 @@ pub struct State {
     pub(super) networks: NetworkIndex,
     pub(super) backups: super::backup_table::BackupTable,
     pub(super) data: DataIndex,
-    pub(super) claims: ClaimTable,
+    /// Which slot has used which copy of data.
+    pub claims: ClaimTable,
     /// Lower-case names of services that are not being removed.
     pub(super) names: Names,
     /// Ingress ports of services that are not being removed. Each port belongs to one service.
@@ -61,7 +64,7 @@ pub struct State {
     /// Host-mode ports that have a fixed number. Services that are being removed are not included.
     pub(super) host_ports: BTreeSet<(Protocol, u16, ServiceId)>,
     /// The services that have a route and are not being removed.
-    pub(crate) routed: BTreeSet<ServiceId>,
+    pub routed: BTreeSet<ServiceId>,
     /// Global services. They are marked as changed whenever a node is added or changes.
     pub(super) globals: BTreeSet<ServiceId>,
     /// The services that are being removed.
@@ -81,7 +84,7 @@ pub struct State {
     pub(super) avoided: BTreeSet<(String, ServiceId)>,
     /// The secrets and configs that each service uses, either in one of its revisions or in its
     /// previous spec.
-    pub(super) files: BTreeSet<(ObjectId, ServiceId)>,
+    pub files: BTreeSet<(ObjectId, ServiceId)>,
     /// Tasks that wait for the scheduler, by service and spec version.
     pub(super) waiting: BTreeMap<(ServiceId, u64), BTreeMap<TaskId, Handle>>,
     /// Number of tasks by stored state.
@@ -127,7 +130,7 @@ impl State {
 
     /// Looks up an object by kind and name. Names are case-insensitive.
     #[must_use]
-    pub(crate) fn object_by_name(&self, kind: ObjectKind, name: &str) -> Option<&Arc<Object>> {
+    pub fn object_by_name(&self, kind: ObjectKind, name: &str) -> Option<&Arc<Object>> {
         self.objects.by_name(kind, name)
     }
 
@@ -152,7 +155,7 @@ impl State {
     /// this state. This function searches only the set of unavailable nodes. That set is usually
     /// small, so the search is much faster than looking up the node.
     #[must_use]
-    pub(crate) fn is_on_unavailable_node(&self, task: &Task) -> bool {
+    pub fn is_on_unavailable_node(&self, task: &Task) -> bool {
         task.node.is_some_and(|node| self.unavailable.contains(&node))
     }
 
@@ -164,22 +167,22 @@ impl State {
     /// Returns an upper bound for the number of nodes: it includes removed nodes that still have
     /// tasks. This is faster than an exact count.
     #[must_use]
-    pub(crate) fn nodes_max(&self) -> usize {
+    pub fn nodes_max(&self) -> usize {
         self.nodes.len()
     }
 
     /// Returns the number of nodes.
-    pub(crate) fn node_count(&self) -> usize {
+    pub fn node_count(&self) -> usize {
         self.nodes.len() - self.unavailable.len() + self.unavailable_nodes().count()
     }
 
     /// Returns the nodes that accept no tasks, ordered by id.
-    pub(crate) fn unavailable_nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
+    pub fn unavailable_nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.unavailable.iter().filter_map(|id| self.node(*id))
     }
 
     /// Returns the managers and the nodes whose role must change, ordered by id.
-    pub(crate) fn managers_and_candidates(&self) -> impl Iterator<Item = &Arc<Node>> {
+    pub fn managers_and_candidates(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.managers.union(&self.changing_roles).filter_map(|id| self.node(*id))
     }
 
@@ -196,7 +199,7 @@ impl State {
 
     /// Returns all nodes, ordered by id, each with the resources that its tasks use. This is faster
     /// than a lookup for each node.
-    pub(crate) fn node_capacities(&self) -> impl Iterator<Item = NodeCapacity<'_>> {
+    pub fn node_capacities(&self) -> impl Iterator<Item = NodeCapacity<'_>> {
         self.nodes.iter().filter_map(|(&id, entry)| {
             let NodeEntry { accepts_tasks, resources, class, ref usage, .. } = *entry;
             Some(NodeCapacity { id, node: entry.node.as_deref()?, accepts_tasks, resources, class, usage })
@@ -215,7 +218,7 @@ impl State {
     }
 
     /// Returns the ids of the global services and global jobs.
-    pub(crate) fn global_services(&self) -> impl Iterator<Item = ServiceId> {
+    pub fn global_services(&self) -> impl Iterator<Item = ServiceId> {
         self.globals.iter().copied()
     }
 
@@ -269,7 +272,7 @@ impl State {
 
     /// Returns the slot index of a replicated job. For any other service, the index is empty.
     #[must_use]
-    pub(crate) fn job_index(&self, service: ServiceId) -> Option<&JobIndex> {
+    pub fn job_index(&self, service: ServiceId) -> Option<&JobIndex> {
         self.services.get(&service).map(|entry| &entry.job)
     }
 
@@ -288,12 +291,12 @@ impl State {
     }
 
     /// Returns the tasks that still use resources of a node but should stop, in no particular order.
-    pub(crate) fn stopping_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
+    pub fn stopping_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
         self.nodes.get(&node).into_iter().flat_map(|entry| &entry.stopping).map(|&handle| self.tasks.get(handle))
     }
 
     /// Returns the tasks that use resources of a node and have not run yet, in no particular order.
-    pub(crate) fn starting_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
+    pub fn starting_on(&self, node: NodeId) -> impl Iterator<Item = &Task> {
         let entry = self.nodes.get(&node).filter(|entry| entry.node.is_some());
         entry.into_iter().flat_map(|entry| &entry.starting).map(|&handle| self.tasks.get(handle))
     }
@@ -313,14 +316,14 @@ impl State {
 
     /// Returns the service that has this ingress port. Ignores services that are being removed.
     #[must_use]
-    pub(crate) fn published_by(&self, protocol: Protocol, port: u16) -> Option<ServiceId> {
+    pub fn published_by(&self, protocol: Protocol, port: u16) -> Option<ServiceId> {
         users_of(&self.ports, protocol, port).next()
     }
 
     /// Returns a service that already uses this port as an ingress port or a host-mode port. The
     /// service in the argument `except` is ignored.
     #[must_use]
-    pub(crate) fn port_taken_by(&self, protocol: Protocol, port: u16, except: ServiceId) -> Option<ServiceId> {
+    pub fn port_taken_by(&self, protocol: Protocol, port: u16, except: ServiceId) -> Option<ServiceId> {
         self.port_conflicts(protocol, port, PublishMode::Ingress).find(|by| *by != except)
     }
 

@@ -56,7 +56,7 @@ impl State {
     /// Returns for each service how many slots have a running task on a node with contact. Leaves
     /// out services without such a slot. Visits only the tasks of nodes without contact.
     #[must_use]
-    pub(crate) fn running_replicas(&self) -> BTreeMap<ServiceId, u32> {
+    pub fn running_replicas(&self) -> BTreeMap<ServiceId, u32> {
         let absent = self.nodes.values().filter(|entry| !entry.node.as_ref().is_some_and(|node| node.has_contact()));
         let tasks = absent.filter(|entry| entry.usage.active > 0).flat_map(|entry| &entry.tasks);
         let tasks = tasks.map(|&handle| self.tasks.get(handle)).filter(|task| runs(task));

@@ -9,7 +9,7 @@ use super::State;
 impl State {
     /// Returns the task with this id or full name. `SERVICE.SLOT` and `SERVICE.NODE` mean the newest
     /// running task in that place, or else the newest one that has a container.
-    pub(crate) fn task_by_name(&self, word: &str) -> Option<&Task> {
+    pub fn task_by_name(&self, word: &str) -> Option<&Task> {
         let last = word.rsplit('.').next().unwrap_or(word);
         if let Some(task) = last.parse().ok().and_then(|id| self.task(id)) {
             return Some(task);
@@ -33,7 +33,7 @@ impl State {
     }
 
     /// Returns the running task in the lowest slot, or else a task that is not healthy yet.
-    pub(crate) fn first_running_task(&self, service: &Service) -> Option<&Task> {
+    pub fn first_running_task(&self, service: &Service) -> Option<&Task> {
         let is_reachable = |task: &&Task| task.node.and_then(|id| self.node(id)).is_some_and(|node| node.has_contact());
         let started =
             self.tasks_of(service.id).filter(|it| it.desired == DesiredState::Running && it.holds_resources());

@@ -15,17 +15,17 @@ const KILLS_MAX: usize = 256;
 
 /// The notes on tasks. A kill outlives its task, which a removal deletes at once.
 #[derive(Debug, Default)]
-pub(crate) struct TaskNotes {
+pub struct TaskNotes {
     slow_starts: BTreeMap<TaskId, pb::SlowStart>,
     kills: VecDeque<TaskKill>,
 }
 
 /// A task whose program has outlasted its grace period.
 #[derive(Debug)]
-pub(crate) struct TaskKill {
-    pub(crate) service: ServiceId,
-    pub(crate) stack: Option<String>,
-    pub(crate) node: Option<NodeId>,
+pub struct TaskKill {
+    pub service: ServiceId,
+    pub stack: Option<String>,
+    pub node: Option<NodeId>,
     at: Moment,
     /// The kill for the timeline.
     entry: pb::DiaryEntry,
@@ -41,18 +41,18 @@ impl super::LeaderState {
 
 impl TaskNotes {
     /// Returns why the health check of a starting task fails, if its node has said so.
-    pub(crate) fn check_failure(&self, task: TaskId) -> Option<&str> {
+    pub fn check_failure(&self, task: TaskId) -> Option<&str> {
         self.slow_starts.get(&task).map(|it| it.check_failure.as_str()).filter(|text| !text.is_empty())
     }
 
     /// Returns the services with a started task for whose health check no dependent should wait any longer.
-    pub(crate) fn overdue_services(&self, state: &State) -> BTreeSet<ServiceId> {
+    pub fn overdue_services(&self, state: &State) -> BTreeSet<ServiceId> {
         let overdue = self.slow_starts.iter().filter(|(_, it)| it.is_overdue);
         overdue.filter_map(|(id, _)| state.task(*id)).filter(|task| task.is_live()).map(|task| task.service).collect()
     }
 
     /// Returns one sentence for each service with a selected kill since this time.
-    pub(crate) fn kills(&self, since: Moment, selects: impl Fn(&TaskKill) -> bool) -> Vec<String> {
+    pub fn kills(&self, since: Moment, selects: impl Fn(&TaskKill) -> bool) -> Vec<String> {
         let mut seen = BTreeSet::new();
         let firsts = self.kills.iter().filter(|it| it.at >= since && selects(it) && seen.insert(it.service));
         firsts.map(|it| it.entry.text.clone()).collect()

@@ -1,11 +1,7 @@
 //! Tests of the rules of `apply`.
 
-mod files;
-mod networks;
 mod objects;
 mod random_changes;
-pub(super) mod recorded_claims;
-pub(super) mod recorded_log;
 
 use std::assert_matches;
 
@@ -15,8 +11,10 @@ use skep_proto::model::{
     UpdateStatus,
 };
 
-use super::fixture::{create, node, node_id, port, service, service_id, spec, status, task, task_id, transaction};
 use super::{Change, ChangedObjects, ObservedStatus, Refusal, State, TaskPlacement};
+use crate::fixture::records::{
+    create, node, node_id, port, service, service_id, spec, status, task, task_id, transaction,
+};
 
 /// A state and the index of its last entry.
 #[derive(Default)]
@@ -484,4 +482,11 @@ fn task_holds_node_resources_until_it_ends() {
     store.apply(vec![report(3, Some(1), TaskState::Shutdown)]);
     let usage = store.state.usage(node_id(1)).clone();
     assert_eq!((usage.nano_cpus, usage.active, usage.host_ports.len()), (0, 1, 0));
+}
+
+impl crate::fixture::World {
+    /// The store alone records no claims on data.
+    pub(crate) fn commit(&mut self, transactions: &[super::Transaction]) {
+        self.commit_only(transactions);
+    }
 }

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use skep_proto::model::template::TaskValues;
 use skep_proto::model::{
-    DataKind, DataMount, MountKind, MovePhase, Node, NodeId, NodeState, Service, Slot, Task, TaskId, TaskSpec,
-    VolumeMove,
+    DataMount, MountKind, MovePhase, Node, NodeId, NodeState, Service, Slot, Task, TaskId, TaskSpec, VolumeMove,
 };
 
 use super::state::State;
@@ -23,6 +22,7 @@ pub struct VolumeUser<'a> {
 }
 
 impl<'a> VolumeUser<'a> {
+    /// Returns a slot as a user, if it would mount a volume on this node.
     pub fn new(service: &'a Service, slot: Slot, spec: &'a TaskSpec, node: &Node) -> Option<Self> {
         let mut user = Self { service, slot, volumes: BTreeSet::new(), spec };
         user.volumes = user.volumes_on(node);
@@ -31,7 +31,7 @@ impl<'a> VolumeUser<'a> {
 
     /// Returns the names of the volumes that the slot would mount on a node.
     #[must_use]
-    pub(crate) fn volumes_on(&self, node: &Node) -> BTreeSet<String> {
+    pub fn volumes_on(&self, node: &Node) -> BTreeSet<String> {
         let volumes = self.spec.container.mounts.iter().filter(|mount| matches!(mount.kind, MountKind::Volume(_)));
         volumes.filter_map(|mount| self.expand(&mount.source, node)).filter(|name| !name.is_empty()).collect()
     }
@@ -82,7 +82,7 @@ impl State {
 
     /// Returns the tasks on the source that may still use the volumes of a move.
     #[must_use]
-    pub(crate) fn tasks_of_move(&self, it: &VolumeMove) -> Vec<&Task> {
+    pub fn tasks_of_move(&self, it: &VolumeMove) -> Vec<&Task> {
         let Some(source) = self.node(it.source) else { return Vec::new() };
         let uses = |task: &Task| self.volume_user(task, source).is_some_and(|user| user.uses(it));
         self.tasks_on(it.source).filter(|task| task.holds_resources() && uses(task)).collect()
@@ -91,7 +91,7 @@ impl State {
     /// Returns whether a task must wait for the end of a move or a restore. `node` is the node of the task, if it
     /// is known. Other nodes than those of the move have their own volumes of the same name.
     #[must_use]
-    pub(crate) fn waits_for_move(&self, task: &Task, node: Option<NodeId>) -> bool {
+    pub fn waits_for_move(&self, task: &Task, node: Option<NodeId>) -> bool {
         if self.waits_for_restore(task, node) {
             return true;
         }

@@ -5,8 +5,8 @@ use skep_proto::model::{AttachedContainer, NetworkAddress, ObjectId, ObjectKind}
 use skep_proto::pb;
 
 use super::AccessError;
-use crate::limits::{ATTACHMENT_NAMES_BYTES_MAX, ATTACHMENT_NAMES_MAX, ATTACHMENT_TEXT_LEN_MAX};
-use crate::store::State;
+use skep_manager_state::limits::{ATTACHMENT_NAMES_BYTES_MAX, ATTACHMENT_NAMES_MAX, ATTACHMENT_TEXT_LEN_MAX};
+use skep_manager_state::store::State;
 
 /// Parses a node's request to attach a container to a network.
 ///

@@ -3,9 +3,9 @@
 use skep_proto::model::object::ObjectError;
 use skep_proto::model::{ParseIdError, TaskId};
 
-use crate::caller::CallerError;
-use crate::net::NodeFailure;
-use crate::store::FileError;
+use skep_manager_state::caller::CallerError;
+use skep_manager_state::net::NodeFailure;
+use skep_manager_state::store::FileError;
 
 /// The reason why a call was refused or a tunnel has ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -59,7 +59,7 @@ pub enum AccessError {
     Secret(#[from] ObjectError),
     /// The attachment or the secret was not stored.
     #[error(transparent)]
-    Write(#[from] crate::store::ProposeError),
+    Write(#[from] skep_manager_state::store::ProposeError),
     /// Too many tunnels are open.
     #[error("open the tunnel: {max} connections to tasks are already open; try again later")]
     Full {

@@ -8,12 +8,13 @@ use skep_proto::pb;
 
 use super::AccessError;
 use super::rules::OwnTask;
+use crate::access::SpareImages;
 use crate::access::spare_images::uses_digest;
-use crate::limits::{
+use skep_manager_state::limits::{
     IMAGE_COPIES_MAX, IMAGE_COPIES_PER_NODE_MAX, IMAGE_REQUEST_PRICE, IMAGE_SEARCH_MAX, IMAGE_SOURCES_MAX,
 };
-use crate::rate_limit::RateLimit;
-use crate::store::State;
+use skep_manager_state::rate_limit::RateLimit;
+use skep_manager_state::store::State;
 
 /// Maximum number of nodes that are listed as image sources because they have run the image. The
 /// rest of the list is filled with managers and other nodes, because an operator may have pulled
@@ -107,7 +108,7 @@ mod tests {
 
     use super::*;
     use crate::fixture::{World, node_id, spec};
-    use crate::store::Change;
+    use skep_manager_state::store::Change;
 
     const DIGEST: &str = "sha256:aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
 

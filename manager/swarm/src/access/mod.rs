@@ -36,4 +36,5 @@ pub mod spare_images;
 
 pub use error::AccessError;
 pub use service::AccessService;
-pub(crate) use service::TaskAccessService;
+pub use service::TaskAccessService;
+pub use spare_images::SpareImages;

@@ -9,8 +9,12 @@ use skep_proto::model::{
 };
 use skep_proto::pb;
 
+use crate::data::DataBindings;
+use crate::data::DataIdentities;
 use crate::data::DataView;
-use crate::store::{OneOff, State};
+use crate::data::NeededData;
+use crate::fit::NodeFit;
+use skep_manager_state::store::{OneOff, State};
 
 /// These programs do not notice a server in another container, and would damage its files.
 const SERVERS: [&str; 3] = ["postgres", "redis-server", "valkey-server"];
@@ -202,7 +206,7 @@ mod tests {
 
     use super::*;
     use crate::fixture::{World, node_id, replicated};
-    use crate::store::Change;
+    use skep_manager_state::store::Change;
 
     /// Returns three nodes, and a service without tasks whose volume is on the second one.
     fn world() -> (World, ServiceId) {

@@ -12,7 +12,7 @@ use skep_proto::model::{
 use skep_proto::pb;
 
 use super::AccessError;
-use crate::store::{ChangedObjects, OneOff, ResolvedFiles, State};
+use skep_manager_state::store::{ChangedObjects, OneOff, ResolvedFiles, State};
 
 /// Maximum number of ids in a notice about changed files. A larger change is sent without ids, and
 /// the nodes then check all their files.
@@ -147,7 +147,7 @@ mod tests {
 
     use super::*;
     use crate::fixture::{World, node_id, replicated};
-    use crate::store::Change;
+    use skep_manager_state::store::Change;
 
     /// Returns a cluster with two nodes and one assigned task. The secret of the task is a
     /// template.

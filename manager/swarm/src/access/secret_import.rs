@@ -10,7 +10,7 @@ use skep_proto::model::{FileContent, NodeId, ObjectContent, ObjectId, ObjectKind
 use skep_proto::pb;
 
 use super::AccessError;
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// The label that makes a config a permit. Its value is the name of the secret.
 pub const PERMIT_LABEL: &str = "skep.permit.secret";

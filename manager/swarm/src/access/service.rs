@@ -24,12 +24,12 @@ use tonic::{Request, Response, Status, Streaming};
 use super::AccessError;
 use super::images::CopyLimits;
 use super::rules::{denies_privileges, file_changes, file_followers, target};
-use crate::caller::{ApiUser, Caller, ForwardedBy};
-use crate::limits::{ATTACHMENT_PRICE, NETWORK_REPORT_TIME_MAX, TUNNEL_ACCEPT_TIME_MAX, TUNNELS_MAX};
-use crate::net::{NodeFailure, NodeLinks};
-use crate::rate_limit::RateLimit;
-use crate::store::{Change, Store, StoreView, Topics, Transaction};
-use crate::sys;
+use skep_manager_state::caller::{ApiUser, Caller, ForwardedBy};
+use skep_manager_state::limits::{ATTACHMENT_PRICE, NETWORK_REPORT_TIME_MAX, TUNNEL_ACCEPT_TIME_MAX, TUNNELS_MAX};
+use skep_manager_state::net::{NodeFailure, NodeLinks};
+use skep_manager_state::rate_limit::RateLimit;
+use skep_manager_state::store::{Change, Store, StoreView, Topics, Transaction};
+use skep_manager_state::sys;
 
 type Replies<T> = BoxStream<'static, Result<T, Status>>;
 type Parts = Streaming<pb::TunnelPart>;
@@ -49,14 +49,15 @@ pub struct AccessService {
 
 /// The gRPC service `TaskAccess`, which answers nodes.
 #[derive(Debug)]
-pub(crate) struct TaskAccessService {
+pub struct TaskAccessService {
     store: Store,
     access: AccessService,
     attachments: Mutex<RateLimit<NodeId>>,
 }
 
 impl TaskAccessService {
-    pub(crate) fn new(store: Store, access: AccessService) -> Self {
+    /// Creates the service of a manager.
+    pub fn new(store: Store, access: AccessService) -> Self {
         Self { store, access, attachments: Mutex::default() }
     }
 }
@@ -122,7 +123,7 @@ impl AccessService {
     }
 
     /// Tells the nodes whose tasks follow their secrets and configs of each change, until the manager stops.
-    pub(crate) async fn announce_files(self) {
+    pub async fn announce_files(self) {
         let mut subscription = self.store.subscribe_to(Topics { objects: true, ..Topics::NONE });
         let mut calls = FuturesUnordered::new();
         loop {

@@ -3,25 +3,28 @@
 
 use std::collections::BTreeSet;
 
+use easy_ext::ext;
 use skep_image_reference::ImageReference;
 use skep_proto::model::{ContainerSpec, Node, NodeId, NodeRole, Service, ServiceId, Task, TaskState};
 
-use crate::limits::{IMAGE_SEARCH_MAX, IMAGE_SOURCES_MAX};
-use crate::store::State;
+use skep_manager_state::limits::{IMAGE_SEARCH_MAX, IMAGE_SOURCES_MAX};
+use skep_manager_state::store::State;
 
 /// Returns whether a container spec refers to the image with this registry digest.
 pub(crate) fn uses_digest(container: &ContainerSpec, digest: &str) -> bool {
     container.images().any(|name| name.rsplit_once('@').is_some_and(|(_, named)| named == digest))
 }
 
-impl State {
+/// The rules for the spare copies of private images.
+#[ext(SpareImages)]
+pub impl State {
     /// Returns the container spec of a task.
-    pub(crate) fn container_spec_of(&self, task: &Task) -> Option<&ContainerSpec> {
+    fn container_spec_of(&self, task: &Task) -> Option<&ContainerSpec> {
         Some(&self.service(task.service)?.revision_of(task)?.task.container)
     }
 
     /// Returns the tasks of a service that have started with the image of this registry digest.
-    pub(crate) fn tasks_that_ran<'s>(&'s self, service: ServiceId, digest: &str) -> Vec<&'s Task> {
+    fn tasks_that_ran<'s>(&'s self, service: ServiceId, digest: &str) -> Vec<&'s Task> {
         let has_run = |task: &&Task| {
             let has_started = task.status.state == TaskState::Running || !task.status.container_id.is_empty();
             has_started && self.container_spec_of(task).is_some_and(|spec| uses_digest(spec, digest))
@@ -30,7 +33,7 @@ impl State {
     }
 
     /// Returns the images of which a node keeps the spare copy, each with a task that has run it.
-    pub(crate) fn spare_images(&self, node: NodeId) -> Vec<(&Task, &str)> {
+    fn spare_images(&self, node: NodeId) -> Vec<(&Task, &str)> {
         if !self.spare_holders().any(|it| it.id == node) {
             return Vec::new();
         }
@@ -41,7 +44,10 @@ impl State {
         });
         spares.collect()
     }
+}
 
+#[ext(PrivateSpareImages)]
+impl State {
     /// Returns the nodes that every node asks for an image, in this order.
     fn spare_holders(&self) -> impl Iterator<Item = &Node> {
         let workers = self.nodes().filter(|node| node.role == NodeRole::Worker);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use skep_proto::model::{Moment, PortConfig, Protocol, Service, ServiceId};
 
 use super::port::{DYNAMIC, PortsExhausted, assign};
-use crate::store::{Change, ChangedObjects, State, Transaction};
+use skep_manager_state::store::{Change, ChangedObjects, State, Transaction};
 
 /// Interval between full scans when nothing changes. A full scan checks all services, including
 /// those for which no port was free before.

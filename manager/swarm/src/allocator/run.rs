@@ -7,8 +7,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::plan::{AllocatorPass, RETRY_AFTER};
-use crate::store::{ChangedObjects, FULL_DISK_RETRY, ProposeError, Store, Topics};
-use crate::sys;
+use skep_manager_state::store::{ChangedObjects, FULL_DISK_RETRY, ProposeError, Store, Topics};
+use skep_manager_state::sys;
 
 /// The kinds of changes that wake the allocator.
 pub const TOPICS: Topics = Topics { services: true, ..Topics::NONE };

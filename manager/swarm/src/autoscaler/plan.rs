@@ -7,7 +7,7 @@ use skep_proto::model::{Autoscale, Mode, Node, NodeId, Service, ServiceId, Task,
 use skep_proto::pb;
 
 use super::load::{self, ReplicaNeed, TaskLoad};
-use crate::store::{Change, State, UsageAnswers};
+use skep_manager_state::store::{Change, State, UsageAnswers};
 
 /// Time between two rounds. An agent must answer within this time.
 pub const PERIOD: Duration = Duration::from_secs(3);

@@ -5,8 +5,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
 use super::plan::{Autoscaler, PERIOD, ScalePlan};
-use crate::store::{Change, ProposeError, Store, Transaction};
-use crate::sys;
+use skep_manager_state::store::{Change, ProposeError, Store, Transaction};
+use skep_manager_state::sys;
 
 /// Runs the autoscaler until this manager loses leadership or `stop` is cancelled.
 pub async fn run(store: Store, stop: CancellationToken) {

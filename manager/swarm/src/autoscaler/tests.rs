@@ -8,7 +8,7 @@ use skep_proto::pb;
 
 use super::{Autoscaler, PERIOD, ScalePlan};
 use crate::fixture::{World, replicated};
-use crate::store::UsageAnswers;
+use skep_manager_state::store::UsageAnswers;
 
 /// A cluster with an autoscaled service whose tasks start immediately.
 struct ScaledWorld {
@@ -174,7 +174,7 @@ fn rollback_keeps_the_autoscaled_replica_count() {
         .world
         .update(scaled.service, |spec| spec.autoscale = Some(Autoscale { quiet: Duration::ZERO, ..settings() }));
     assert_eq!([50, 50].map(|load| scaled.round_with_load(load)), [2, 5]);
-    scaled.world.apply(vec![crate::api::rollout::rollback(scaled.world.service(scaled.service), None).unwrap()]);
+    scaled.world.apply(vec![crate::requests::rollout::rollback(scaled.world.service(scaled.service), None).unwrap()]);
     assert_eq!((scaled.replicas(), scaled.world.service(scaled.service).spec.autoscale.clone()), (5, Some(settings())));
 }
 

@@ -4,17 +4,17 @@
 
 use std::time::Duration;
 
-pub use crate::root_key::Root;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
+    ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, SanType,
 };
+pub use skep_manager_state::root_key::Root;
 use skep_proto::certificate::role_ou;
-use skep_proto::model::{BACKDATE, Cluster, ClusterId, Moment, NodeId, NodeRole};
+use skep_proto::model::{BACKDATE, ClusterId, Moment, NodeId, NodeRole};
 
 use super::error::CaError;
 use super::root::name_of;
-use crate::limits::SIGNING_REQUEST_BYTES_MAX;
+use skep_manager_state::limits::SIGNING_REQUEST_BYTES_MAX;
 
 /// Name of the root certificate. Manager certificates contain this name too, because every manager
 /// can act as the CA.
@@ -59,7 +59,7 @@ pub fn sign_request(root: &Root<'_>, request: &str, subject: Subject, now: Momen
 ///
 /// # Errors
 /// If the key or the root cannot be used.
-pub(crate) fn sign_for_key(root: &Root<'_>, key: &str, subject: Subject, now: Moment) -> Result<String, CaError> {
+pub fn sign_for_key(root: &Root<'_>, key: &str, subject: Subject, now: Moment) -> Result<String, CaError> {
     let key = KeyPair::from_pem(key).map_err(CaError::Key)?;
     let request = CertificateParams::default().serialize_request(&key).and_then(|request| request.pem());
     sign_request(root, &request.map_err(CaError::Key)?, subject, now)
@@ -137,7 +137,7 @@ mod tests {
     use x509_parser::prelude::{FromDer, X509Certificate};
 
     use super::*;
-    use crate::caller::{CertifiedNode, MANAGER_OU};
+    use skep_manager_state::caller::{CertifiedNode, MANAGER_OU};
 
     const NOW: Moment = Moment(1_700_000_000_000);
 

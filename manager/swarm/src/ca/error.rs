@@ -3,8 +3,8 @@
 use skep_proto::convert::ConvertError;
 use skep_proto::model::{ATTEMPT_LEN, GrantError, NodeId, TokenError};
 
-use crate::caller::CallerError;
-use crate::store::ProposeError;
+use skep_manager_state::caller::CallerError;
+use skep_manager_state::store::ProposeError;
 
 /// The reason why a certificate could not be issued, or the root certificate could not be changed.
 #[derive(Debug, thiserror::Error)]

@@ -42,5 +42,5 @@ pub mod token;
 pub use certificate::{Subject, sign_request};
 pub use error::CaError;
 pub use run::{ClusterOptions, InitialCluster, NodeIdentity, generate_manager, renew_own_certificate};
-pub(crate) use service::AuthorityService;
+pub use service::AuthorityService;
 pub use service::CaService;

@@ -8,7 +8,7 @@ use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::error::CaError;
-use crate::limits::PEM_LEN_MAX;
+use skep_manager_state::limits::PEM_LEN_MAX;
 
 /// Minimum remaining validity of a new root certificate, in seconds. Docker uses the same limit. A
 /// root that expires soon would have to be replaced again soon.

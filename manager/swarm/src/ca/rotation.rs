@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use skep_proto::model::{Cluster, Moment, NodeId, NodeState, PAST_ROOTS_MAX};
 
-use crate::store::{LeaderState, RotationProgress, State};
+use skep_manager_state::store::{LeaderState, RotationProgress, State};
 
 /// Maximum number of nodes that renew their certificates at the same time. This limits the load on
 /// the leader. For each renewal, the leader needs a few milliseconds to sign a certificate and

@@ -13,9 +13,9 @@ use skep_proto::model::{
 use super::certificate::{Root, Subject, sign_for_key, sign_root};
 use super::error::CaError;
 use super::token;
-use crate::caller::{key_of, validity};
-use crate::store::{Change, State, Transaction};
-use crate::sys;
+use skep_manager_state::caller::{key_of, validity};
+use skep_manager_state::store::{Change, State, Transaction};
+use skep_manager_state::sys;
 
 /// The user's choices for a new cluster.
 #[derive(Clone, Debug)]
@@ -127,7 +127,14 @@ fn expires_soon(certificate: &str, now: Moment) -> bool {
     until.saturating_sub(seconds) < until.saturating_sub(from) / 10
 }
 
-pub(crate) fn generate_cluster(spec: ClusterSpec, now: Moment) -> Result<Cluster, CaError> {
+/// Creates the record of a new cluster, with a new root and new tokens.
+///
+/// # Errors
+/// If the root cannot be generated.
+///
+/// # Panics
+/// Never, because a new root has a valid certificate.
+pub fn generate_cluster(spec: ClusterSpec, now: Moment) -> Result<Cluster, CaError> {
     let key = generate_key().map_err(CaError::Key)?;
     let root_certificate = sign_root(&key, now)?;
     let digest = token::digest(&root_certificate).expect("it was just signed");
@@ -154,14 +161,14 @@ pub(crate) fn generate_cluster(spec: ClusterSpec, now: Moment) -> Result<Cluster
 ///
 /// # Errors
 /// If a key cannot be generated.
-pub(crate) fn generate_root() -> Result<(String, String), CaError> {
+pub fn generate_root() -> Result<(String, String), CaError> {
     let key = generate_key().map_err(CaError::Key)?;
     Ok((sign_root(&key, sys::now())?, key.serialize_pem()))
 }
 
 /// Generates a join token that contains a new secret.
 #[must_use]
-pub(crate) fn generate_token(digest: RootDigest) -> String {
+pub fn generate_token(digest: RootDigest) -> String {
     JoinToken { digest, secret: TokenSecret::new(sys::random_bits()) }.to_string()
 }
 

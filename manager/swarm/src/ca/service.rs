@@ -11,12 +11,12 @@ use skep_proto::pb;
 use skep_proto::pb::ca_server::Ca;
 use tonic::{Request, Response, Status};
 
-pub(crate) use self::rotation::AuthorityService;
+pub use self::rotation::AuthorityService;
 use super::certificate::{Root, Subject, sign_request};
 use super::error::CaError;
-use crate::caller::{Caller, PeerAddress};
-use crate::store::{Change, ProposeError, Refusal, Store, StoreView, Transaction};
-use crate::sys;
+use skep_manager_state::caller::{Caller, PeerAddress};
+use skep_manager_state::store::{Change, ProposeError, Refusal, Store, StoreView, Transaction};
+use skep_manager_state::sys;
 
 /// Maximum number of attempts to renew a certificate. An attempt fails only if it races with
 /// another update of the node object. Four failures in a row are very unlikely. In that case, the

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::root_key::Root;
+use skep_manager_state::root_key::Root;
 use skep_proto::model::{Autolock, Availability, ClusterEpoch, ClusterSpec, NodeDescription, Rotation};
 use skep_proto::proof::proves;
 use skep_proto::proof::{epoch_name, holder_name, removed_manager_name, removed_name};
@@ -10,9 +10,9 @@ use skep_proto::proof::{epoch_name, holder_name, removed_manager_name, removed_n
 use crate::ca::certificate::cross_sign;
 use crate::ca::run::generate_root;
 use crate::ca::{ClusterOptions, InitialCluster};
-use crate::proof::*;
-use crate::store::Change;
-use crate::sys;
+use skep_manager_state::proof::*;
+use skep_manager_state::store::Change;
+use skep_manager_state::sys;
 use skep_proto::model::{Cluster, NodeId};
 
 fn cluster(epoch: u64) -> Cluster {
@@ -22,7 +22,7 @@ fn cluster(epoch: u64) -> Cluster {
         availability: Availability::Active,
         advertise: String::new(),
         lock: Autolock::default(),
-        feature_level: crate::feature::NEWEST,
+        feature_level: skep_manager_state::feature::NEWEST,
     };
     let transaction = InitialCluster::generate(&options).unwrap().transaction(1);
     let Change::PutCluster(cluster) = &transaction.changes[0] else { panic!("{transaction:?}") };

@@ -12,7 +12,7 @@ pub struct AcceptedToken {
     /// The role of the new node.
     pub role: NodeRole,
     /// The text of the token, exactly as it is stored in the state.
-    /// [`crate::store::Change::UseToken`] needs this text.
+    /// [`skep_manager_state::store::Change::UseToken`] needs this text.
     pub token: TokenText,
 }
 
@@ -65,7 +65,7 @@ pub fn digest(root_pem: &str) -> Option<RootDigest> {
 
 /// Returns the digest that a node reports if it trusts exactly these root certificates.
 #[must_use]
-pub(crate) fn trust_digest(pem: &str) -> RootDigest {
+pub fn trust_digest(pem: &str) -> RootDigest {
     let ders: Vec<CertificateDer<'_>> = CertificateDer::pem_slice_iter(pem.as_bytes()).filter_map(Result::ok).collect();
     RootDigest::of_ders(ders.iter().map(AsRef::as_ref))
 }
@@ -108,7 +108,7 @@ mod tests {
             former_managers: Vec::new(),
             edge: Default::default(),
             past_roots: Vec::new(),
-            feature_level: crate::feature::NEWEST,
+            feature_level: skep_manager_state::feature::NEWEST,
         };
         (cluster, digest)
     }

@@ -4,13 +4,15 @@
 
 use std::time::Duration;
 
+use crate::data::DataIdentities;
+use easy_ext::ext;
 use skep_proto::model::{
     Availability, DataKind, DesiredState, Moment, Node, NodeId, NodeState, Revision, Service, Slot, Task, TaskId,
     TaskState,
 };
 
 use super::{DataTie, DataView, TieCause};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Binds a task to the node that stores the data of the task's slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,10 +71,11 @@ fn local_tie<'t, 'a>(ties: &'t [DataTie<'a>]) -> Option<(NodeId, &'t DataTie<'a>
     None
 }
 
-impl State {
+/// The nodes to which data binds the slots of services.
+#[ext(DataBindings)]
+pub impl State {
     /// Returns the slot of a service with at most one replica.
-    #[must_use]
-    pub(crate) fn only_slot(&self, service: &Service) -> Slot {
+    fn only_slot(&self, service: &Service) -> Slot {
         if let Some(staying) = self.tasks_of(service.id).find(|task| task.desired != DesiredState::Remove) {
             return staying.slot;
         }
@@ -80,7 +83,7 @@ impl State {
     }
 
     /// Like [`Self::only_slot`], also before a scale-down to one replica, which keeps the oldest copy.
-    pub(super) fn remaining_slot(&self, service: &Service) -> Slot {
+    fn remaining_slot(&self, service: &Service) -> Slot {
         if !service.spec.mode.is_single()
             && let Some(oldest) = self.slots_by_data_age(service).first()
         {
@@ -90,8 +93,7 @@ impl State {
     }
 
     /// Returns the node on which a waiting task must run because the data of its slot is there.
-    #[must_use]
-    pub fn volume_binding(&self, service: &Service, task: &Task) -> Option<VolumeBinding> {
+    fn volume_binding(&self, service: &Service, task: &Task) -> Option<VolumeBinding> {
         let view = DataView::of(self, service, service.revision_of(task)?);
         let ties = view.ties(task.slot);
         let is_replica = matches!(task.slot, Slot::Replica(_));
@@ -104,8 +106,7 @@ impl State {
 
     /// Returns the only node on which a waiting task may run, or `None` if the task is not bound to
     /// a node.
-    #[must_use]
-    pub(crate) fn only_node(&self, service: &Service, task: &Task, now: Moment) -> Option<NodeId> {
+    fn only_node(&self, service: &Service, task: &Task, now: Moment) -> Option<NodeId> {
         if task.node.is_some() {
             return task.node;
         }
@@ -229,7 +230,7 @@ impl DataView<'_> {
     }
 
     /// Returns whether a task of any service mounts a source.
-    pub(crate) fn is_mounted_by(&self, task: &Task, source: &str) -> bool {
+    pub fn is_mounted_by(&self, task: &Task, source: &str) -> bool {
         let Some(service) = self.state.service(task.service) else { return false };
         let Some(revision) = service.revision_of(task) else { return false };
         let slot = if let Slot::Replica(number) = task.slot { number } else { 0 };

@@ -1,21 +1,25 @@
 //! Finds the known databases. On shared storage, a second server must not start while the first one may still run.
 
+use crate::data::DataIdentities;
+use easy_ext::ext;
 use skep_proto::model::data::is_shared_filesystem;
 use skep_proto::model::{DataKind, Mode, NodeId, Slot, Task};
 use skep_proto::model::{Mount, MountKind, Service};
 
 use super::DataView;
 use super::losses::is_on_server;
-use crate::store::State;
+use skep_manager_state::store::State;
 
-impl State {
+/// The rules for data on shared storage.
+#[ext(SharedDatabases)]
+pub impl State {
     /// Returns whether the successor of a task must wait until the task has certainly stopped.
-    pub(crate) fn is_single_writer(&self, task: &Task) -> bool {
+    fn is_single_writer(&self, task: &Task) -> bool {
         self.service(task.service).is_some_and(|it| it.is_single_writer(task)) || self.writes_shared_database(task)
     }
 
     /// Returns whether a task writes a known database on shared storage, and its spec sets no end to the wait for it.
-    pub(crate) fn writes_shared_database(&self, task: &Task) -> bool {
+    fn writes_shared_database(&self, task: &Task) -> bool {
         let Some(service) = self.service(task.service) else { return false };
         let Some(node) = task.node else { return false };
         let Some(revision) = service.revision_of(task) else { return false };
@@ -28,7 +32,7 @@ impl State {
     }
 
     /// Returns whether a service writes files that other machines also see.
-    pub fn writes_shared_storage(&self, service: &Service) -> bool {
+    fn writes_shared_storage(&self, service: &Service) -> bool {
         let is_on_server = |mount: &Mount| match &mount.kind {
             MountKind::Volume(options) => options.driver_options.get("type").is_some_and(|it| is_shared_filesystem(it)),
             _ => false,
@@ -43,7 +47,7 @@ impl State {
 
 impl DataView<'_> {
     /// Returns whether the tasks are servers of a known database, with files that are no cache.
-    pub(crate) fn runs_database(&self) -> bool {
+    pub fn runs_database(&self) -> bool {
         let mounted = self.task.writable_mounts().map(|it| it.target.as_str());
         let mut paths = mounted.chain(self.image_volumes().into_iter().map(|(_, path)| path));
         !self.spec.mode.is_job() && paths.any(|path| self.keeps_database_at(path))

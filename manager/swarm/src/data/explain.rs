@@ -3,6 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
+use crate::data::DataBindings;
+use crate::data::DataIdentities;
+use crate::data::GivenUpCopies;
+use crate::siblings::ClusterMembers;
 use skep_common::duration::human_duration;
 use skep_proto::model::cache::CACHE_LABEL;
 use skep_proto::model::data::{image_volume_path, is_path, source_text};
@@ -14,7 +18,7 @@ use skep_proto::model::{
 use skep_proto::pb;
 
 use super::{DataClaim, DataNeed, DataTie, DataView, TieCause, mark_on};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Maximum number of sources that the list of a node's data names.
 const LISTED_MAX: usize = 10;
@@ -119,7 +123,7 @@ impl DataWait<'_> {
 }
 
 /// Returns the hostname of a node, or its id if it was removed.
-pub(crate) fn name_of(state: &State, node: NodeId) -> String {
+pub fn name_of(state: &State, node: NodeId) -> String {
     state.node(node).map_or_else(|| node.to_string(), |node| node.description.hostname.clone())
 }
 
@@ -133,7 +137,7 @@ pub(crate) fn place_of(state: &State, claim: &DataClaim) -> String {
 }
 
 /// Returns the data that services can use only on this node, as in `volume data of service db`.
-pub(crate) fn bound_data<'a>(claims: impl IntoIterator<Item = &'a DataClaim>) -> Vec<String> {
+pub fn bound_data<'a>(claims: impl IntoIterator<Item = &'a DataClaim>) -> Vec<String> {
     let text = |claim: &DataClaim| format!("{} of service {}", source_text(&claim.source), claim.service);
     let mut all: Vec<String> = claims.into_iter().map(text).collect();
     all.sort();

@@ -5,6 +5,8 @@
 //! during its stop. So the slot leaves the node only after the task has ended. The node sends its report on
 //! the data before that end, and the dispatcher stores both in this order. For a lost node, see `left_files.rs`.
 
+use crate::data::DataIdentities;
+use easy_ext::ext;
 use skep_proto::model::data::image_volume_source;
 use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::{DataKind, Mode, Node, NodeId, Task, TaskState};
@@ -12,11 +14,11 @@ use skep_proto::model::{DataKind, Mode, Node, NodeId, Task, TaskState};
 use super::binding::used_node;
 use super::image_volumes::unwritten_paths;
 use super::{DataView, is_tied_to_data, mark_on};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Local data that a task may have written, and that does not bind its slot.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct UnboundCopy {
+pub struct UnboundCopy {
     pub(crate) node: NodeId,
     /// Whether the node has reported files, so that a claim is due.
     pub(crate) has_files: bool,
@@ -60,10 +62,12 @@ impl DataView<'_> {
     }
 }
 
-impl State {
+/// The rules for copies that may get their first files.
+#[ext(FirstWrites)]
+pub impl State {
     /// Returns the copy that a task has used, if its slot would be bound by files in it. A lost node does
     /// not count, because its report may never come.
-    pub(crate) fn unbound_copy(&self, task: &Task) -> Option<UnboundCopy> {
+    fn unbound_copy(&self, task: &Task) -> Option<UnboundCopy> {
         let node = self.node(used_node(task)?).filter(|node| node.has_contact())?;
         let service = self.service(task.service)?;
         let view = Some(DataView::of(self, service, service.current())).filter(DataView::guards_first_writes)?;
@@ -74,7 +78,7 @@ impl State {
 
     /// Returns whether a new mount takes the place of an unclaimed volume of the image. The node copies the files
     /// only if it gets their claim together with the new task.
-    pub(crate) fn may_need_hand_over(&self, old: &Task) -> bool {
+    fn may_need_hand_over(&self, old: &Task) -> bool {
         let Some((service, node)) = self.service(old.service).zip(used_node(old).and_then(|id| self.node(id))) else {
             return false;
         };
@@ -86,7 +90,7 @@ impl State {
 
     /// Returns whether a task may simply take the node of its predecessor. It may not if the node can be the
     /// cause of a failure, or if the new spec prefers other nodes.
-    pub(crate) fn may_inherit_node(&self, new: &Task, old: &Task) -> bool {
+    fn may_inherit_node(&self, new: &Task, old: &Task) -> bool {
         let preferences = |task: &Task| {
             let placement = &self.service(task.service)?.revision_of(task)?.task.placement;
             Some((&placement.spread, &placement.preferred, &placement.affinities, placement.strategy))
@@ -96,7 +100,7 @@ impl State {
     }
 
     /// Returns the earlier task that keeps a waiting task from other nodes, with its copy.
-    pub(crate) fn unreported_writer(&self, waiting: &Task) -> Option<(&Task, UnboundCopy)> {
+    fn unreported_writer(&self, waiting: &Task) -> Option<(&Task, UnboundCopy)> {
         let has_started = |task: &&Task| task.status.state == TaskState::Running || !task.is_live();
         let earlier = self.slot(waiting.service, waiting.slot).filter(|it| it.holds_resources()).filter(has_started);
         earlier.filter_map(|task| Some((task, self.unbound_copy(task)?))).last()

@@ -5,26 +5,31 @@
 
 use std::collections::BTreeSet;
 
+use crate::data::DataIdentities;
+use easy_ext::ext;
 use skep_proto::model::data_mark::CopyEvents;
 use skep_proto::model::{DesiredState, NodeId, ServiceId, Slot, Task};
 use skep_proto::pb::BackupTargetMode;
 
 use super::DataClaim;
 use super::binding::is_placed;
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// Returns the change that stops a task.
-pub(crate) fn stop_task(task: &Task) -> Change {
+pub fn stop_task(task: &Task) -> Change {
     Change::SetDesired { task: task.id, if_version: task.meta.version, desired: DesiredState::Shutdown }
 }
 
-impl State {
-    pub(crate) fn epoch_of_claims(&self) -> u64 {
+/// The rules for copies that a service has given up.
+#[ext(GivenUpCopies)]
+pub impl State {
+    /// Returns the epoch that a new claim gets.
+    fn epoch_of_claims(&self) -> u64 {
         self.cluster().map_or(0, |cluster| cluster.epoch.0)
     }
 
     /// Returns whether a claim is from an earlier epoch, in which a user has later given up its copy.
-    pub(crate) fn is_given_up(&self, claim: &DataClaim) -> bool {
+    fn is_given_up(&self, claim: &DataClaim) -> bool {
         let is_restored = claim.epoch < self.epoch_of_claims();
         if !is_restored {
             return false;
@@ -36,7 +41,7 @@ impl State {
     }
 
     /// Returns the copies of a node's sources that users have given up, and that no slot uses.
-    pub(super) fn given_up_copies(&self, node: NodeId) -> CopyEvents {
+    fn given_up_copies(&self, node: NodeId) -> CopyEvents {
         // The machine of a trial may join the original later, whose slots still use these copies.
         if self.backup_targets().any(|target| target.mode() == BackupTargetMode::Trial) {
             return CopyEvents::new();
@@ -55,19 +60,19 @@ impl State {
     }
 
     /// Stops the tasks that restored managers have placed before they heard of a user's choice.
-    pub(super) fn stops_for_given_up_data(&self) -> Vec<Change> {
+    fn stops_for_given_up_data(&self) -> Vec<Change> {
         let claims = self.claims().iter().filter(|claim| self.is_given_up(claim));
         self.stop_tasks_of(claims.filter_map(|claim| Some((self.claimant(claim)?.id, claim.slot))))
     }
 
     /// Returns the changes that stop the placed tasks of these slots.
-    pub(super) fn stop_tasks_of(&self, slots: impl Iterator<Item = (ServiceId, Slot)>) -> Vec<Change> {
+    fn stop_tasks_of(&self, slots: impl Iterator<Item = (ServiceId, Slot)>) -> Vec<Change> {
         let tasks = BTreeSet::from_iter(slots).into_iter().flat_map(|(service, slot)| self.slot(service, slot));
         tasks.filter(|task| is_placed(task)).map(stop_task).collect()
     }
 
     /// Returns the copies whose newest claim is from an earlier epoch.
-    pub(super) fn restored_copies(&self, claims: &[&DataClaim]) -> CopyEvents {
+    fn restored_copies(&self, claims: &[&DataClaim]) -> CopyEvents {
         let mut all = CopyEvents::new();
         for claim in claims {
             let Some(id) = claim.mark.id else { continue };

@@ -5,16 +5,19 @@
 //! restore and a failover on shared storage. It is stored as the id of the task that had it first, so a node cannot
 //! report a name that belongs to a service.
 
+use easy_ext::ext;
 use skep_proto::model::data_mark::replica_key;
 use skep_proto::model::{Slot, Task, TaskId};
 
 use super::tie::{is_same_path, repository_of};
 use super::{DataClaim, DataView};
-use crate::store::State;
+use skep_manager_state::store::State;
 
-impl State {
+/// The hostnames that replicas with data keep.
+#[ext(KeptHostnames)]
+pub impl State {
     /// Returns the task whose hostname a task keeps, or `None` if its spec or its node decides.
-    pub(crate) fn task_named_after(&self, task: &Task) -> Option<TaskId> {
+    fn task_named_after(&self, task: &Task) -> Option<TaskId> {
         let service = self.service(task.service)?;
         let first = self.slot_named_after(&service.spec.name.folded(), task.slot)?;
         let revision = service.revision_of(task)?;
@@ -26,13 +29,13 @@ impl State {
     }
 
     /// Returns the task whose hostname the claims of a slot record.
-    pub(super) fn slot_named_after(&self, service: &str, slot: Slot) -> Option<TaskId> {
+    fn slot_named_after(&self, service: &str, slot: Slot) -> Option<TaskId> {
         let named = self.claims().of_slot(service, slot).filter(|claim| claim.named_after.is_some());
         named.max_by_key(|claim| claim.last_use())?.named_after
     }
 
     /// Returns the task whose hostname a claim must record.
-    pub(super) fn due_named_after(&self, claim: &DataClaim) -> Option<TaskId> {
+    fn due_named_after(&self, claim: &DataClaim) -> Option<TaskId> {
         if claim.named_after.is_some() {
             return claim.named_after;
         }

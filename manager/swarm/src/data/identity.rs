@@ -2,15 +2,20 @@
 
 use std::collections::BTreeSet;
 
+use crate::data::DataOwners;
+use crate::data::GivenUpCopies;
+use crate::data::ImageVolumes;
+use crate::data::LeftFiles;
+use easy_ext::ext;
 use skep_proto::model::data_mark::{DataContent, DataMark};
 use skep_proto::model::{DataKind, Mode, Moment, Node, NodeId, NodeState, Service, Slot};
 use skep_proto::pb;
 
 use super::{DataClaim, DataView};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Returns the mark that a node has reported for a source, or `None` if it is unknown.
-pub(crate) fn mark_on(node: &Node, source: &str) -> Option<DataMark> {
+pub fn mark_on(node: &Node, source: &str) -> Option<DataMark> {
     let data = &node.description.data;
     if let Some(mark) = data.marks.sources.get(source) {
         return Some(*mark);
@@ -75,10 +80,12 @@ fn slot_count(service: &Service) -> u32 {
     }
 }
 
-impl State {
+/// The rules that connect claims, their services and their copies.
+#[ext(DataIdentities)]
+pub impl State {
     /// Returns the nodes that see the data of a claim at its newest generation. A node that is down
     /// counts with its last report.
-    pub(crate) fn nodes_with_data(&self, claim: &DataClaim) -> BTreeSet<NodeId> {
+    fn nodes_with_data(&self, claim: &DataClaim) -> BTreeSet<NodeId> {
         // A node that cannot say what it has checks the identity itself before it starts a task.
         let home = self.node(claim.node).filter(|node| !lacks_data(node, claim)).map(|node| node.id);
         if !self.may_be_on_other_nodes(claim) {
@@ -93,6 +100,139 @@ impl State {
         heir.map(|node| node.id).or(home).into_iter().collect()
     }
 
+    /// Returns the service of a claim, if it exists and still writes the source.
+    fn claimant(&self, claim: &DataClaim) -> Option<&Service> {
+        let service: &Service = self.service_by_name(&claim.service)?;
+        let still_writes = DataView::of(self, service, service.current()).writes_data_of(claim);
+        if still_writes { Some(service) } else { None }
+    }
+
+    /// Returns whether a service counts as a writer. One without replicas can return at any time, but
+    /// a job counts only during a run.
+    fn may_write(&self, service: &Service) -> bool {
+        !service.spec.mode.is_job() || self.tasks_of(service.id).any(|task| task.is_live())
+    }
+
+    /// Returns whether a claim keeps tasks away from other data with its name. A copy without files
+    /// binds no slot of a service whose replicas mount the same name.
+    fn is_binding(&self, claim: &DataClaim) -> bool {
+        if claim.place().is_none() || claim.is_void() {
+            return false;
+        }
+        let is_known_empty = !claim.is_filled() && claim.mark.id.is_some();
+        if is_known_empty { self.claimant(claim).is_some_and(has_copy_per_slot) } else { true }
+    }
+
+    /// Returns whether a node lacks the data that slots have used there under this name.
+    fn has_lost(&self, claim: &DataClaim) -> bool {
+        let Some(node) = self.node(claim.node) else { return false };
+        if !lacks_data(node, claim) || !self.is_binding(claim) {
+            return false;
+        }
+        let mut others = self.claims().on_node(node.id).filter(|other| other.source == claim.source);
+        others.all(|other| lacks_data(node, other))
+    }
+
+    /// Returns the claims whose services can run only on this node, and would wait for it forever.
+    fn claims_bound_to(&self, node: NodeId) -> Vec<&DataClaim> {
+        let mut claims = self.claims_concerning(node);
+        claims.retain(|claim| {
+            self.is_only_on(claim, node) && self.is_binding(claim) && self.claimant(claim).is_some_and(waits_forever)
+        });
+        claims
+    }
+
+    /// Like [`State::claims_bound_to`], without the slots that a scale-down has removed.
+    fn claims_needed_on(&self, node: NodeId) -> Vec<&DataClaim> {
+        let mut claims = self.claims_bound_to(node);
+        claims.retain(|claim| self.is_slot_needed(claim));
+        claims
+    }
+
+    /// Returns the slots with files that a service has or would fill, of a name which all replicas mount.
+    fn next_slots(&self, service: &Service) -> Vec<Slot> {
+        self.slots_by_data_age(service).into_iter().take(slot_count(service) as usize).collect()
+    }
+
+    /// Returns the claims that were made on a node, and those whose data the node sees.
+    fn claims_concerning(&self, id: NodeId) -> Vec<&DataClaim> {
+        let mut all: Vec<&DataClaim> = self.claims().on_node(id).collect();
+        let Some(node) = self.node(id) else { return all };
+        for (source, mark) in &node.description.data.marks.sources {
+            for claim in self.claims().of_replicas(source) {
+                let is_same_copy = mark.id.is_some() && claim.mark.id == mark.id;
+                if is_same_copy && claim.node != id {
+                    all.push(claim);
+                }
+            }
+        }
+        all
+    }
+
+    /// Returns the list with which a node checks and protects its data.
+    fn bound_copies(&self, node: NodeId) -> pb::BoundCopies {
+        let mut claims = self.claims_concerning(node);
+        claims.extend(self.claims_arriving_on(node));
+        claims.retain(|claim| !self.is_handed_over(claim));
+        let restored = pb::CopyEvent::list(&self.restored_copies(&claims));
+        let mut copies = Vec::new();
+        let mut seen = BTreeSet::new();
+        for claim in claims {
+            if !claim.is_void() && seen.insert((&claim.source, &claim.service, claim.mark.id, claim.mark.content)) {
+                copies.push(self.bound_copy(claim));
+            }
+        }
+        // The machine may have joined again without its disk. A prune must keep the data when it returns.
+        for former in self.former_nodes_of(node) {
+            for claim in self.claims().on_node(former).filter(|claim| claim.is_filled()) {
+                let is_listed = copies.iter().any(|known| known.source == claim.source);
+                if !is_listed {
+                    copies.push(pb::BoundCopy { id: 0, ..self.bound_copy(claim) });
+                }
+            }
+        }
+        let given_up = pb::CopyEvent::list(&self.given_up_copies(node));
+        pb::BoundCopies { copies, given_up, restored, owners: self.lost_owners(node), left: self.left_volumes(node) }
+    }
+
+    /// Returns whether a slot of the service has left files on the disk of a node.
+    fn has_local_data(&self, service: &Service) -> bool {
+        let mut claims = self.claims().of_service(&service.spec.name.folded());
+        claims.any(|claim| claim.is_filled() && !claim.is_shared && self.claimant(claim).is_some())
+    }
+
+    /// Returns the slots that have left files under a name which all replicas mount. The slot with
+    /// the oldest copy comes first, so a service that shrinks keeps its original data.
+    fn slots_by_data_age(&self, service: &Service) -> Vec<Slot> {
+        let view = DataView::of(self, service, service.current());
+        if !view.writes_data() || service.spec.task.has_slot_data() {
+            return Vec::new();
+        }
+        let name = service.spec.name.folded();
+        let is_of_replica = |claim: &DataClaim| matches!(claim.slot, Slot::Replica(_));
+        let mut claims = Vec::new();
+        for claim in self.claims().of_service(&name) {
+            if is_of_replica(claim) && claim.is_filled() && view.writes_data_of(claim) {
+                claims.push(claim);
+            }
+        }
+        // A renamed service begins with the slot of the copy that it takes over, so no copy changes its slot.
+        let may_be_renamed = service.spec.mode.is_single() && self.claims().of_service(&name).next().is_none();
+        if may_be_renamed
+            && let Some(inherited) = view.first_inherited_claim()
+            && inherited.is_left()
+            && is_of_replica(inherited)
+        {
+            claims.push(inherited);
+        }
+        claims.sort_by_key(|claim| claim.since);
+        let mut seen = BTreeSet::new();
+        claims.into_iter().map(|claim| claim.slot).filter(|slot| seen.insert(*slot)).collect()
+    }
+}
+
+#[ext(PrivateDataIdentities)]
+impl State {
     /// Returns whether the data of a claim can be found on another node than the claim's own.
     fn may_be_on_other_nodes(&self, claim: &DataClaim) -> bool {
         if matches!(claim.slot, Slot::Node(_)) {
@@ -132,59 +272,10 @@ impl State {
         node.description.hostname == claim.hostname || node.meta.created_at >= lost_at
     }
 
-    /// Returns the service of a claim, if it exists and still writes the source.
-    pub(crate) fn claimant(&self, claim: &DataClaim) -> Option<&Service> {
-        let service: &Service = self.service_by_name(&claim.service)?;
-        let still_writes = DataView::of(self, service, service.current()).writes_data_of(claim);
-        if still_writes { Some(service) } else { None }
-    }
-
-    /// Returns whether a service counts as a writer. One without replicas can return at any time, but
-    /// a job counts only during a run.
-    pub(crate) fn may_write(&self, service: &Service) -> bool {
-        !service.spec.mode.is_job() || self.tasks_of(service.id).any(|task| task.is_live())
-    }
-
-    /// Returns whether a claim keeps tasks away from other data with its name. A copy without files
-    /// binds no slot of a service whose replicas mount the same name.
-    pub(crate) fn is_binding(&self, claim: &DataClaim) -> bool {
-        if claim.place().is_none() || claim.is_void() {
-            return false;
-        }
-        let is_known_empty = !claim.is_filled() && claim.mark.id.is_some();
-        if is_known_empty { self.claimant(claim).is_some_and(has_copy_per_slot) } else { true }
-    }
-
-    /// Returns whether a node lacks the data that slots have used there under this name.
-    pub(super) fn has_lost(&self, claim: &DataClaim) -> bool {
-        let Some(node) = self.node(claim.node) else { return false };
-        if !lacks_data(node, claim) || !self.is_binding(claim) {
-            return false;
-        }
-        let mut others = self.claims().on_node(node.id).filter(|other| other.source == claim.source);
-        others.all(|other| lacks_data(node, other))
-    }
-
-    /// Returns the claims whose services can run only on this node, and would wait for it forever.
-    pub(crate) fn claims_bound_to(&self, node: NodeId) -> Vec<&DataClaim> {
-        let mut claims = self.claims_concerning(node);
-        claims.retain(|claim| {
-            self.is_only_on(claim, node) && self.is_binding(claim) && self.claimant(claim).is_some_and(waits_forever)
-        });
-        claims
-    }
-
     /// Returns whether only this node sees the data of a claim. If no node does, the claim's node counts.
     fn is_only_on(&self, claim: &DataClaim, node: NodeId) -> bool {
         let nodes = self.nodes_with_data(claim);
         if nodes.is_empty() { claim.node == node } else { nodes.iter().all(|other| *other == node) }
-    }
-
-    /// Like [`State::claims_bound_to`], without the slots that a scale-down has removed.
-    pub(crate) fn claims_needed_on(&self, node: NodeId) -> Vec<&DataClaim> {
-        let mut claims = self.claims_bound_to(node);
-        claims.retain(|claim| self.is_slot_needed(claim));
-        claims
     }
 
     /// Returns whether the service of a claim has the claim's slot, or would fill it.
@@ -197,26 +288,6 @@ impl State {
         }
         let is_occupied = self.slot(service.id, claim.slot).any(|task| task.is_live());
         is_occupied || self.next_slots(service).contains(&claim.slot)
-    }
-
-    /// Returns the slots with files that a service has or would fill, of a name which all replicas mount.
-    pub(crate) fn next_slots(&self, service: &Service) -> Vec<Slot> {
-        self.slots_by_data_age(service).into_iter().take(slot_count(service) as usize).collect()
-    }
-
-    /// Returns the claims that were made on a node, and those whose data the node sees.
-    pub(super) fn claims_concerning(&self, id: NodeId) -> Vec<&DataClaim> {
-        let mut all: Vec<&DataClaim> = self.claims().on_node(id).collect();
-        let Some(node) = self.node(id) else { return all };
-        for (source, mark) in &node.description.data.marks.sources {
-            for claim in self.claims().of_replicas(source) {
-                let is_same_copy = mark.id.is_some() && claim.mark.id == mark.id;
-                if is_same_copy && claim.node != id {
-                    all.push(claim);
-                }
-            }
-        }
-        all
     }
 
     /// Returns the claims from other nodes whose slots are about to start on this one. The node must check
@@ -235,32 +306,6 @@ impl State {
         }
         all.retain(|claim| claim.node != node && claim.is_filled());
         all
-    }
-
-    /// Returns the list with which a node checks and protects its data.
-    pub(crate) fn bound_copies(&self, node: NodeId) -> pb::BoundCopies {
-        let mut claims = self.claims_concerning(node);
-        claims.extend(self.claims_arriving_on(node));
-        claims.retain(|claim| !self.is_handed_over(claim));
-        let restored = pb::CopyEvent::list(&self.restored_copies(&claims));
-        let mut copies = Vec::new();
-        let mut seen = BTreeSet::new();
-        for claim in claims {
-            if !claim.is_void() && seen.insert((&claim.source, &claim.service, claim.mark.id, claim.mark.content)) {
-                copies.push(self.bound_copy(claim));
-            }
-        }
-        // The machine may have joined again without its disk. A prune must keep the data when it returns.
-        for former in self.former_nodes_of(node) {
-            for claim in self.claims().on_node(former).filter(|claim| claim.is_filled()) {
-                let is_listed = copies.iter().any(|known| known.source == claim.source);
-                if !is_listed {
-                    copies.push(pb::BoundCopy { id: 0, ..self.bound_copy(claim) });
-                }
-            }
-        }
-        let given_up = pb::CopyEvent::list(&self.given_up_copies(node));
-        pb::BoundCopies { copies, given_up, restored, owners: self.lost_owners(node), left: self.left_volumes(node) }
     }
 
     /// Returns a claim as a node gets it. Only a binding claim tells the node which copy to expect.
@@ -283,40 +328,5 @@ impl State {
         let hostname = self.node(node).map_or("", |node| &node.description.hostname);
         let is_away = move |id: NodeId| self.node(id).is_none_or(|it| !it.has_contact());
         self.claims().nodes_named(hostname).filter(move |id| *id != node && is_away(*id))
-    }
-
-    /// Returns whether a slot of the service has left files on the disk of a node.
-    pub(crate) fn has_local_data(&self, service: &Service) -> bool {
-        let mut claims = self.claims().of_service(&service.spec.name.folded());
-        claims.any(|claim| claim.is_filled() && !claim.is_shared && self.claimant(claim).is_some())
-    }
-
-    /// Returns the slots that have left files under a name which all replicas mount. The slot with
-    /// the oldest copy comes first, so a service that shrinks keeps its original data.
-    pub(crate) fn slots_by_data_age(&self, service: &Service) -> Vec<Slot> {
-        let view = DataView::of(self, service, service.current());
-        if !view.writes_data() || service.spec.task.has_slot_data() {
-            return Vec::new();
-        }
-        let name = service.spec.name.folded();
-        let is_of_replica = |claim: &DataClaim| matches!(claim.slot, Slot::Replica(_));
-        let mut claims = Vec::new();
-        for claim in self.claims().of_service(&name) {
-            if is_of_replica(claim) && claim.is_filled() && view.writes_data_of(claim) {
-                claims.push(claim);
-            }
-        }
-        // A renamed service begins with the slot of the copy that it takes over, so no copy changes its slot.
-        let may_be_renamed = service.spec.mode.is_single() && self.claims().of_service(&name).next().is_none();
-        if may_be_renamed
-            && let Some(inherited) = view.first_inherited_claim()
-            && inherited.is_left()
-            && is_of_replica(inherited)
-        {
-            claims.push(inherited);
-        }
-        claims.sort_by_key(|claim| claim.since);
-        let mut seen = BTreeSet::new();
-        claims.into_iter().map(|claim| claim.slot).filter(|slot| seen.insert(*slot)).collect()
     }
 }

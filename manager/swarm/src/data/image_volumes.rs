@@ -9,6 +9,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::data::DataIdentities;
+use crate::data::LastUses;
+use easy_ext::ext;
 use skep_proto::model::data::{image_volume_path, image_volume_source};
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataMount, Mode, Mount, MountKind, Node, NodeId, Service, ServiceId, Slot, Task};
@@ -16,7 +19,7 @@ use skep_proto::model::{DataMount, Mode, Mount, MountKind, Node, NodeId, Service
 use super::overlap::holds_state;
 use super::tie::is_same_path;
 use super::{DataClaim, DataView, TieCause};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Returns the paths at which the tasks of a service have volumes of their image on a node, without files.
 pub(super) fn unwritten_paths(node: &Node, service: ServiceId) -> impl Iterator<Item = &str> {
@@ -36,10 +39,12 @@ pub(crate) fn has_image_volume_of(node: &Node, service: ServiceId) -> bool {
     node.description.data.marks.kept_for.contains(&service) || unwritten_paths(node, service).next().is_some()
 }
 
-impl State {
+/// The rules for the volumes that images declare.
+#[ext(ImageVolumes)]
+pub(crate) impl State {
     /// Returns whether a task must stop before its successor can get a volume of the image. With `start-first`, both
     /// use a claimed volume at once. But two servers must not share their files, and a copy needs files at rest.
-    pub(crate) fn must_release_image_volume(&self, service: &Service, task: &Task) -> bool {
+    fn must_release_image_volume(&self, service: &Service, task: &Task) -> bool {
         let Some(node) = task.node.and_then(|node| self.node(node)) else { return false };
         let view = DataView::of(self, service, service.current());
         let has_server_files = |path: &str| holds_state(&service.spec, path) && !view.covers(path);
@@ -58,7 +63,7 @@ impl State {
 
     /// Returns whether a slot has got other data in place of the volume of its image. Its node must then
     /// never copy that volume again.
-    pub(super) fn is_handed_over(&self, claim: &DataClaim) -> bool {
+    fn is_handed_over(&self, claim: &DataClaim) -> bool {
         let is_image_volume = image_volume_path(&claim.source).is_some();
         if !is_image_volume || self.claimant(claim).is_some() {
             return false;
@@ -68,7 +73,7 @@ impl State {
     }
 
     /// Returns whether a claim is on the volume of an image, and the last report of its node shows that volume.
-    pub(crate) fn has_image_volume(&self, claim: &DataClaim) -> bool {
+    fn has_image_volume(&self, claim: &DataClaim) -> bool {
         image_volume_path(&claim.source).is_some()
             && self.node(claim.node).is_some_and(|node| node.description.data.marks.sources.contains_key(&claim.source))
     }
@@ -106,7 +111,7 @@ impl<'a> DataView<'a> {
     }
 
     /// Returns the written volumes of the image at which the spec mounts nothing, with their paths.
-    pub(crate) fn image_volumes(&self) -> Vec<(DataMount, &'a str)> {
+    pub fn image_volumes(&self) -> Vec<(DataMount, &'a str)> {
         // Most clusters have no such volume, and this function runs for each task.
         let mut in_cluster = self.state.claims().sources_with(":").chain(self.state.reported_sources(":"));
         if in_cluster.next().is_none() {

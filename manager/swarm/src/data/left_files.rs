@@ -3,6 +3,7 @@
 //! A replica with an empty copy fails over, because most such copies stay empty. The managers learn of a first file
 //! only when the node returns. The replica may have written other files by then, so the user must choose.
 
+use easy_ext::ext;
 use prost::Message;
 use skep_proto::model::data::{ImageVolumeSource, source_text};
 use skep_proto::model::data_mark::DataContent;
@@ -10,7 +11,7 @@ use skep_proto::model::{DataKind, Node, NodeId, Service, Slot, Task, TaskState};
 use skep_proto::pb;
 
 use super::{DataView, mark_on};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Returns whether a task runs, and must go on.
 fn is_up(task: &Task) -> bool {
@@ -22,9 +23,11 @@ fn has_returned_after(old: &Task, head: &Task, earlier: &[&Task]) -> bool {
     earlier.iter().take_while(|task| task.id != old.id).any(|task| task.node == head.node)
 }
 
-impl State {
+/// The rules for the files that a service has left.
+#[ext(LeftFiles)]
+pub impl State {
     /// Returns a node, and a sentence with advice, for each replica that runs without the files of an earlier task.
-    pub(crate) fn left_files(&self, service: &Service) -> Vec<(NodeId, String)> {
+    fn left_files(&self, service: &Service) -> Vec<(NodeId, String)> {
         let view = DataView::of(self, service, service.current());
         if service.removing || !view.guards_first_writes() || !view.writes_data() {
             return Vec::new();
@@ -42,7 +45,7 @@ impl State {
 
     /// Returns the anonymous volumes on a node that no task and no rollback needs: their replica runs on another
     /// node, or their service is gone, also from the history of its stack.
-    pub(super) fn left_volumes(&self, node: NodeId) -> Vec<pb::LeftVolume> {
+    fn left_volumes(&self, node: NodeId) -> Vec<pb::LeftVolume> {
         let reported = self.node(node).and_then(|it| it.description.data.marks.first_writes.as_ref());
         let Some(reported) = reported else { return Vec::new() };
         let is_elsewhere = |task: &Task| is_up(task) && task.node != Some(node);
@@ -65,7 +68,10 @@ impl State {
         }
         left
     }
+}
 
+#[ext(PrivateLeftFiles)]
+impl State {
     /// Returns whether a service with the name of a removed one exists, or whether a rollback can create it.
     fn may_return(&self, volumes: &pb::ReplicaVolumes) -> bool {
         let has_namesake = !volumes.stack.is_empty() && self.service_by_name(&volumes.service).is_some();

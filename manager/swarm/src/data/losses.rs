@@ -3,6 +3,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use crate::data::DataIdentities;
+use crate::data::DataWriters;
+use crate::data::GivenUpCopies;
+use crate::data::ImageVolumes;
+use crate::data::LastUses;
 use skep_common::kept_volume::KEPT_SERVICE_ID;
 use skep_common::project_volume::PATH_LABEL;
 use skep_proto::model::data::{ImageVolumeSource, image_volume_path, is_path, is_shared_filesystem, source_text};
@@ -16,7 +21,7 @@ use super::overlap::holds_state;
 use super::rebind::has_placed_task;
 use super::tie::is_same_path;
 use super::{DataClaim, DataTie, DataView, TieCause};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// A service would start without data that it, or its stack, has written.
 pub(super) struct DataLoss {

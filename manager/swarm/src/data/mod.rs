@@ -35,7 +35,7 @@
 
 mod binding;
 mod database;
-pub(crate) mod explain;
+pub mod explain;
 mod first_write;
 mod given_up;
 mod hostnames;
@@ -45,32 +45,45 @@ mod last_use;
 mod left_files;
 mod losses;
 mod needs;
-pub(crate) mod overlap;
+pub mod overlap;
 mod owners;
 mod predecessors;
-pub(crate) mod rebind;
-pub(crate) mod record;
+pub mod rebind;
+pub mod record;
 mod replacement;
-pub(crate) mod review;
-#[cfg(test)]
-mod tests;
+pub mod review;
 mod tie;
-pub(crate) mod together;
+pub mod together;
 mod uses;
 mod volume_users;
-pub(crate) mod warnings;
+pub mod warnings;
 mod writers;
 
-use skep_proto::model::cache::cache_label;
 use skep_proto::model::{DataKind, DataMount, Node, NodeId, Revision, Service, ServiceId, ServiceSpec, TaskSpec};
 
+pub use binding::DataBindings;
 pub use binding::{VolumeBinding, is_tied_to_data};
-pub(crate) use given_up::stop_task;
-pub(crate) use identity::mark_on;
+pub use database::SharedDatabases;
+pub use first_write::FirstWrites;
+pub use given_up::GivenUpCopies;
+pub use given_up::stop_task;
+pub use hostnames::KeptHostnames;
+pub use identity::DataIdentities;
+pub use identity::mark_on;
+pub(crate) use image_volumes::ImageVolumes;
+pub use last_use::LastUses;
+pub use left_files::LeftFiles;
+pub use needs::NeededData;
 pub use needs::{DataNeed, DataNeeds};
+pub(crate) use owners::DataOwners;
+pub(crate) use predecessors::Predecessors;
+pub(crate) use record::ClaimRecords;
+pub use replacement::Replacements;
 use tie::{DataTie, TieCause, repository_of};
+pub use volume_users::VolumeUsers;
+pub(crate) use writers::DataWriters;
 
-use crate::store::{DataClaim, State};
+use skep_manager_state::store::{DataClaim, State};
 
 /// The data of one revision of a service. The service does not have to exist yet.
 #[derive(Clone, Copy, Debug)]
@@ -84,7 +97,7 @@ pub struct DataView<'a> {
 impl<'a> DataView<'a> {
     /// Returns the view of a spec that a service has, or is about to get.
     #[must_use]
-    pub(crate) fn of_spec(state: &'a State, id: ServiceId, spec: &'a ServiceSpec) -> Self {
+    pub fn of_spec(state: &'a State, id: ServiceId, spec: &'a ServiceSpec) -> Self {
         Self { state, id, spec, task: &spec.task }
     }
 
@@ -111,7 +124,7 @@ impl<'a> DataView<'a> {
     }
 
     /// Like [`Self::is_cache`]. A reader cannot declare that for all its mounts, because others have written them.
-    pub(crate) fn is_cache_mount(&self, mount: &DataMount, target: &str) -> bool {
+    pub fn is_cache_mount(&self, mount: &DataMount, target: &str) -> bool {
         if mount.is_written { self.is_cache(target) } else { self.spec.settings().is_marked_cache(target) }
     }
 

@@ -8,6 +8,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::data::DataBindings;
+use crate::data::DataIdentities;
+use easy_ext::ext;
 use skep_proto::model::data::is_path;
 use skep_proto::model::{
     DataKind, DataMount, Moment, Node, NodeId, NodeState, Service, ServiceId, ServiceSpec, Slot, Task,
@@ -15,7 +18,7 @@ use skep_proto::model::{
 
 use super::rebind::has_placed_task;
 use super::{DataClaim, DataView};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// A source, and the nodes on which tasks find it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,29 +126,11 @@ struct LinkedServices<'a> {
     sources: Vec<String>,
 }
 
-impl State {
-    /// Returns the nodes with the data of the other slots that have no task there yet. A new slot must
-    /// not take their room.
-    fn awaited_by_other_slots(&self, service: &Service, own: Slot) -> Vec<(NodeId, String)> {
-        let name = service.spec.name.folded();
-        let mut awaited = Vec::new();
-        for slot in self.next_slots(service) {
-            if slot == own || has_placed_task(self, service, slot) {
-                continue;
-            }
-            for claim in self.claims().of_slot(&name, slot) {
-                let is_local_data = !claim.is_shared && self.claimant(claim).is_some();
-                if is_local_data && let Some(node) = self.nodes_with_data(claim).first() {
-                    awaited.push((*node, claim.source.clone()));
-                }
-            }
-        }
-        awaited
-    }
-
+/// The data that a task needs on its node.
+#[ext(NeededData)]
+pub impl State {
     /// Returns the needs of a waiting task at the time `now`.
-    #[must_use]
-    pub fn data_needs(&self, service: &Service, task: &Task, now: Moment) -> DataNeeds {
+    fn data_needs(&self, service: &Service, task: &Task, now: Moment) -> DataNeeds {
         let Some(revision) = service.revision_of(task) else { return DataNeeds::default() };
         let view = DataView::of(self, service, revision);
         let home = self.home_of_single_replica(service, task, now);
@@ -173,6 +158,28 @@ impl State {
             }
         }
         all
+    }
+}
+
+#[ext(PrivateNeededData)]
+impl State {
+    /// Returns the nodes with the data of the other slots that have no task there yet. A new slot must
+    /// not take their room.
+    fn awaited_by_other_slots(&self, service: &Service, own: Slot) -> Vec<(NodeId, String)> {
+        let name = service.spec.name.folded();
+        let mut awaited = Vec::new();
+        for slot in self.next_slots(service) {
+            if slot == own || has_placed_task(self, service, slot) {
+                continue;
+            }
+            for claim in self.claims().of_slot(&name, slot) {
+                let is_local_data = !claim.is_shared && self.claimant(claim).is_some();
+                if is_local_data && let Some(node) = self.nodes_with_data(claim).first() {
+                    awaited.push((*node, claim.source.clone()));
+                }
+            }
+        }
+        awaited
     }
 
     /// Returns the node to which a waiting task is bound at the time `now`, if it is a single replica.

@@ -15,7 +15,7 @@ pub(crate) fn is_database(spec: &ServiceSpec, target: &str) -> bool {
 }
 
 /// Returns whether a path in a container is meant for the state of a program, and not for settings or code.
-pub(crate) fn holds_state(spec: &ServiceSpec, target: &str) -> bool {
+pub fn holds_state(spec: &ServiceSpec, target: &str) -> bool {
     let path = Path::new(target);
     path.parent() == Some(Path::new("/var/lib")) || path == Path::new("/data/db") || is_database(spec, target)
 }
@@ -45,7 +45,7 @@ fn overlap(spec: &ServiceSpec) -> Option<String> {
 }
 
 /// Returns why a spec must not replace `live`. A service that already has the risk may keep it.
-pub(crate) fn new_overlap(spec: &ServiceSpec, live: Option<&ServiceSpec>) -> Option<String> {
+pub fn new_overlap(spec: &ServiceSpec, live: Option<&ServiceSpec>) -> Option<String> {
     let reason = overlap(spec)?;
     let has_risk_already = live.and_then(overlap).is_some();
     if has_risk_already { None } else { Some(reason) }

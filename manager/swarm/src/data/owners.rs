@@ -4,14 +4,17 @@
 
 use std::collections::BTreeMap;
 
+use easy_ext::ext;
 use skep_proto::model::NodeId;
 use skep_proto::pb;
 
-use crate::store::State;
+use skep_manager_state::store::State;
 
-impl State {
+/// The rules for the owners of data.
+#[ext(DataOwners)]
+pub(crate) impl State {
     /// Returns the owners for the volumes that the starting tasks of a node may have to create.
-    pub(super) fn lost_owners(&self, node: NodeId) -> BTreeMap<String, pb::DirectoryOwner> {
+    fn lost_owners(&self, node: NodeId) -> BTreeMap<String, pb::DirectoryOwner> {
         let mut owners = BTreeMap::new();
         for task in self.starting_on(node) {
             let Some(service) = self.service(task.service) else { continue };
@@ -26,7 +29,10 @@ impl State {
         }
         owners
     }
+}
 
+#[ext(PrivateDataOwners)]
+impl State {
     /// Returns the owner of a volume on the node that was lost last, among those that have the volume.
     fn owner_on_lost_node(&self, source: &str) -> Option<pb::DirectoryOwner> {
         let holders = self.data_holders(source).filter_map(|(id, _)| self.node(id));

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use easy_ext::ext;
 use skep_proto::model::data::image_volume_path;
 use skep_proto::model::{NodeId, Service, Slot, TaskSpec};
 
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Returns the sources that tie tasks to their nodes, with their placeholders.
 fn source_names(task: &TaskSpec) -> Vec<String> {
@@ -19,11 +20,12 @@ fn is_same_in_all_services(name: &str) -> bool {
     !name.contains(".Service.")
 }
 
-impl State {
+/// The rules for the services that have written the same data before.
+#[ext(Predecessors)]
+pub(crate) impl State {
     /// Returns the node and the slot of each unfinished task of a removed service that wrote to this
     /// service's data. Such a task may still write to it.
-    #[must_use]
-    pub(crate) fn slots_of_predecessors(&self, service: &Service) -> BTreeSet<(NodeId, Slot)> {
+    fn slots_of_predecessors(&self, service: &Service) -> BTreeSet<(NodeId, Slot)> {
         if self.removed_services().next().is_none() {
             return BTreeSet::new();
         }

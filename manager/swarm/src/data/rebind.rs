@@ -2,6 +2,9 @@
 
 use std::cmp::Reverse;
 
+use crate::data::DataIdentities;
+use crate::data::DataWriters;
+use crate::data::GivenUpCopies;
 use skep_proto::model::data::source_text;
 use skep_proto::model::{DataKind, DataMount, Node, Service, Slot, Task};
 use skep_proto::pb::{self, DataChoice};
@@ -9,7 +12,7 @@ use skep_proto::pb::{self, DataChoice};
 use super::binding::is_placed;
 use super::explain::name_of;
 use super::{DataClaim, DataTie, DataView, TieCause, mark_on};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// A source whose data the slot does not find on a node.
 struct OpenSource<'a> {
@@ -48,7 +51,7 @@ struct RebindRank {
 ///
 /// # Errors
 /// If no slot waits for its data, or if no node has suitable data.
-pub(crate) fn rebind(
+pub fn rebind(
     state: &State,
     service: &Service,
     request: &pb::RebindDataRequest,

@@ -6,6 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::data::DataIdentities;
+use crate::data::DataWriters;
+use crate::data::FirstWrites;
+use crate::data::GivenUpCopies;
+use crate::data::KeptHostnames;
+use crate::data::LastUses;
+use easy_ext::ext;
 use skep_proto::model::data::image_volume_path;
 use skep_proto::model::data_mark::DataMark;
 use skep_proto::model::{DataKind, Service, Slot, Task};
@@ -14,16 +21,16 @@ use super::binding::is_placed;
 use super::tie::is_same_path;
 use super::uses::{DataUse, is_outdated};
 use super::{DataClaim, DataView, TieCause, is_tied_to_data, mark_on};
-use crate::store::{Change, ClaimKey, ClaimUpdate, State};
+use skep_manager_state::store::{Change, ClaimKey, ClaimUpdate, State};
 
 /// Number of updates at which a proposal is full. The next one follows at once.
 const UPDATES_MAX: usize = 2_048;
 
 /// The result of a search for the changes that the claims need.
 #[derive(Debug, Default)]
-pub(crate) struct DueClaims {
+pub struct DueClaims {
     /// No task with data may be placed until there are none.
-    pub(crate) changes: Vec<Change>,
+    pub changes: Vec<Change>,
     /// The claims that the rules want to change, also the frozen ones.
     pub(crate) wanted: BTreeSet<ClaimKey>,
     /// The number of uses of data that the search has read.
@@ -31,7 +38,7 @@ pub(crate) struct DueClaims {
 }
 
 /// Finds the next changes that the claims need, except for the `frozen` ones.
-pub(crate) fn due_claims(state: &State, frozen: &BTreeSet<ClaimKey>) -> DueClaims {
+pub fn due_claims(state: &State, frozen: &BTreeSet<ClaimKey>) -> DueClaims {
     let mut batch = ClaimBatch { state, frozen, claims: BTreeMap::new(), wanted: BTreeSet::new() };
     batch.follow_reports();
     // Each step builds on the stored result of the steps before it.
@@ -204,9 +211,11 @@ impl ClaimBatch<'_> {
     }
 }
 
-impl State {
+/// The rules by which the leader records claims.
+#[ext(ClaimRecords)]
+pub(crate) impl State {
     /// Returns whether the leader is about to derive a first claim from the tasks of a slot.
-    pub(crate) fn awaits_first_claim(&self, service: &Service, tasks: &[&Task]) -> bool {
+    fn awaits_first_claim(&self, service: &Service, tasks: &[&Task]) -> bool {
         if !tasks.iter().any(|task| self.may_have_left_files(service, task)) || self.has_successor(service) {
             return false;
         }
@@ -221,6 +230,18 @@ impl State {
         false
     }
 
+    /// Returns what the node of a claim has reported on its data, if the claim must follow that.
+    fn reported_mark(&self, claim: &DataClaim) -> Option<DataMark> {
+        let node = self.node(claim.node).filter(|node| !is_outdated(node, claim.slot))?;
+        let mark = node.description.data.marks.sources.get(&claim.source)?;
+        let is_same_copy = mark.id.is_some() && mark.id == claim.mark.id;
+        let is_news = is_same_copy && mark.content > claim.mark.content;
+        if is_news && !self.has_left_empty_copy(claim) { Some(*mark) } else { None }
+    }
+}
+
+#[ext(PrivateClaimRecords)]
+impl State {
     /// Returns whether a task owns data, or its node has reported files in its copy.
     fn may_have_left_files(&self, service: &Service, task: &Task) -> bool {
         let owns_data = service.revision_of(task).is_some_and(|it| is_tied_to_data(service, it));
@@ -340,15 +361,6 @@ impl State {
             return data.is_complete && is_unused;
         }
         claim.mark.id.is_some_and(|id| data.marks.deleted.contains(&id))
-    }
-
-    /// Returns what the node of a claim has reported on its data, if the claim must follow that.
-    pub(crate) fn reported_mark(&self, claim: &DataClaim) -> Option<DataMark> {
-        let node = self.node(claim.node).filter(|node| !is_outdated(node, claim.slot))?;
-        let mark = node.description.data.marks.sources.get(&claim.source)?;
-        let is_same_copy = mark.id.is_some() && mark.id == claim.mark.id;
-        let is_news = is_same_copy && mark.content > claim.mark.content;
-        if is_news && !self.has_left_empty_copy(claim) { Some(*mark) } else { None }
     }
 
     /// Returns whether a slot was placed on another node while its copy was empty. Files that appear in

@@ -3,6 +3,8 @@
 //! A removed service counts until the next deploy of whole files. Docker sends one service at a time, and never says
 //! which ones its files lack. So it is refused only the same image at the same path.
 
+use crate::data::LastUses;
+use easy_ext::ext;
 use skep_proto::model::data::{image_volume_path, is_path, source_text};
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataMount, Service, ServiceId, ServiceSpec};
@@ -13,7 +15,7 @@ use super::review::{SpecChange, SpecOrigin};
 use super::tie::is_same_path;
 use super::writers::FIRST;
 use super::{DataClaim, DataView};
-use crate::store::{Change, ClaimState, State, forgotten};
+use skep_manager_state::store::{Change, ClaimState, State, forgotten};
 
 /// Data of a service that the files of its stack no longer have.
 pub(super) struct DroppedData<'a> {
@@ -31,9 +33,11 @@ struct Substitute<'a> {
     source: Option<String>,
 }
 
-impl State {
+/// The rules for data that takes the place of other data.
+#[ext(Replacements)]
+pub impl State {
     /// Returns the changes with which a user removes a service. Its stack remembers it.
-    pub(crate) fn removal_of(&self, service: &Service) -> Vec<Change> {
+    fn removal_of(&self, service: &Service) -> Vec<Change> {
         let mut changes = self.service_removal(service);
         if let Some(stack) = stack_of(&service.spec.labels) {
             changes.push(Change::SetFormerService(Box::new(pb::FormerService {
@@ -49,7 +53,7 @@ impl State {
     }
 
     /// Returns the changes that forget the removed services of a stack.
-    pub(super) fn forget_services(&self, stack: &str) -> Vec<Change> {
+    fn forget_services(&self, stack: &str) -> Vec<Change> {
         self.former_services(stack).map(|it| Change::SetFormerService(Box::new(forgotten(it)))).collect()
     }
 }

@@ -6,7 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::stack::{PRE_START_LABEL, stack_of};
+use crate::data::DataIdentities;
+use crate::data::DataWriters;
+use crate::data::ImageVolumes;
+use crate::data::Replacements;
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{ServiceId, ServiceSpec};
 use skep_proto::pb;
 
@@ -17,14 +21,14 @@ use super::replacement::{DroppedData, dropped_data};
 use super::tie::{is_named_volume, short_name};
 use super::writers::{FIRST, OtherWriter};
 use super::{DataClaim, DataView};
-use crate::store::{Change, ClaimState, State};
+use skep_manager_state::store::{Change, ClaimState, State};
 
 /// Maximum number of losses, and of places, that the notices for one service name.
 const TOLD_MAX: usize = 3;
 
 /// Says where new specs come from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum SpecOrigin {
+pub enum SpecOrigin {
     /// The files of a whole stack.
     Files,
     /// One service from the files of a stack, as `docker stack deploy` sends it. That client has no flags.
@@ -40,39 +44,44 @@ pub(crate) enum SpecOrigin {
 
 /// New specs for the services of one stack, or for one service. All names are in lower case.
 #[derive(Debug, Default)]
-pub(crate) struct SpecChange<'a> {
-    pub(crate) origin: SpecOrigin,
-    pub(crate) specs: Vec<(ServiceId, &'a ServiceSpec)>,
+pub struct SpecChange<'a> {
+    /// What has produced the specs.
+    pub origin: SpecOrigin,
+    /// Each service with its new spec.
+    pub specs: Vec<(ServiceId, &'a ServiceSpec)>,
     /// The services that the user deploys together.
-    pub(crate) declared: BTreeSet<String>,
+    pub declared: BTreeSet<String>,
     /// The services that the change removes.
-    pub(crate) removed: BTreeSet<String>,
+    pub removed: BTreeSet<String>,
     /// The services that may start without their data.
-    pub(crate) new_data: BTreeSet<String>,
+    pub new_data: BTreeSet<String>,
     /// The services whose image has a `VOLUME` without a mount.
-    pub(crate) image_volumes: BTreeSet<String>,
+    pub image_volumes: BTreeSet<String>,
     /// The paths of each `VOLUME`, for the services whose image the client has read.
-    pub(crate) volume_paths: BTreeMap<String, &'a pb::VolumePaths>,
-    pub(crate) allows_second_writer: bool,
-    pub(crate) hides_other_stacks: bool,
+    pub volume_paths: BTreeMap<String, &'a pb::VolumePaths>,
+    /// The user has accepted a second writer of the same data.
+    pub allows_second_writer: bool,
+    /// The texts must name no service of another stack.
+    pub hides_other_stacks: bool,
 }
 
 /// The result of a review. Each text comes with the name of its service.
 #[derive(Debug, Default)]
-pub(crate) struct DataReview {
+pub struct DataReview {
     /// The reasons why services must not get their specs.
-    pub(crate) refusals: Vec<(String, String)>,
-    pub(crate) notices: Vec<(String, String)>,
+    pub refusals: Vec<(String, String)>,
+    /// What the user should know, although the change is allowed.
+    pub notices: Vec<(String, String)>,
     /// The data that a rollback leaves, and for which a deploy would need a flag.
-    pub(crate) warnings: Vec<(String, String)>,
+    pub warnings: Vec<(String, String)>,
     /// The claims that belong into the same transaction.
-    pub(crate) claims: Vec<DataClaim>,
+    pub claims: Vec<DataClaim>,
     /// Like `claims`, for the records of removed services.
-    pub(crate) records: Vec<Change>,
+    pub records: Vec<Change>,
 }
 
 /// Finds what a change would do to data.
-pub(crate) fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
+pub fn review(state: &State, change: &SpecChange<'_>) -> DataReview {
     let mut reviewer = DataReviewer { state, change, found: DataReview::default() };
     let stack = change.specs.first().and_then(|(_, spec)| stack_of(&spec.labels)).filter(|_| change.is_deploy());
     let adds_service = change.specs.iter().any(|(_, spec)| state.service_by_name(spec.name.as_str()).is_none());

@@ -4,6 +4,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use crate::data::DataBindings;
+use crate::data::DataIdentities;
+use crate::data::GivenUpCopies;
+use crate::data::KeptHostnames;
+use crate::data::LastUses;
 use skep_proto::model::data::{image_volume_path, is_path};
 use skep_proto::model::data_mark::{DataContent, DataMark};
 use skep_proto::model::image_volumes::image_repository;
@@ -95,7 +100,7 @@ impl<'a> DataView<'a> {
     }
 
     /// Returns the mounts that tasks write, each with its path in the container.
-    pub(crate) fn written_targets(&self) -> impl Iterator<Item = (DataMount, &'a str)> + use<'a> {
+    pub fn written_targets(&self) -> impl Iterator<Item = (DataMount, &'a str)> + use<'a> {
         self.data_targets().filter(|(mount, _)| mount.is_written).chain(self.image_volumes())
     }
 
@@ -194,7 +199,7 @@ impl<'a> DataView<'a> {
     }
 
     /// Returns the source of a mount in a slot. It keeps the placeholders of an unknown node.
-    pub(crate) fn source_in(&self, mount: &DataMount, slot: Slot) -> String {
+    pub fn source_in(&self, mount: &DataMount, slot: Slot) -> String {
         match slot {
             Slot::Replica(number) => mount.source_of(self.id, self.spec, number),
             Slot::Node(node) => self.source_on(mount, slot, node, ""),
@@ -392,7 +397,7 @@ impl<'a> DataView<'a> {
     }
 
     /// Returns a claim of a slot on whatever a node has under the name of a source.
-    pub(crate) fn new_claim(&self, source: &str, target: &str, slot: Slot, node: NodeId) -> DataClaim {
+    pub fn new_claim(&self, source: &str, target: &str, slot: Slot, node: NodeId) -> DataClaim {
         DataClaim {
             source: source.to_owned(),
             slot,

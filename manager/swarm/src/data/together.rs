@@ -9,7 +9,7 @@ use skep_proto::model::{DataMount, Mode, Node, NodeId, ServiceId, ServiceSpec};
 use super::{DataNeed, DataNeeds, DataView};
 
 /// Lets the replicas of a new service share their volumes. An existing service keeps its way.
-pub(crate) fn choose_copies(spec: &mut ServiceSpec, live: Option<&ServiceSpec>) {
+pub fn choose_copies(spec: &mut ServiceSpec, live: Option<&ServiceSpec>) {
     let has_replicas = matches!(spec.mode, Mode::Replicated { replicas: 2.. });
     let is_due = has_replicas && spec.task.written_volumes().next().is_some();
     if live.map_or(is_due, |live| live.settings().keeps_one_copy()) {

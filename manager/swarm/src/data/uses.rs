@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use crate::data::DataIdentities;
 use skep_proto::model::data::{image_volume_path, image_volume_source, is_temporary};
 use skep_proto::model::data_mark::{DataContent, DataMark};
 use skep_proto::model::{DataKind, DataMount, DesiredState, Node, NodeState, Service, Slot, Task, TaskState};
 
 use super::tie::{depends_on_node, has_placeholder};
 use super::{DataClaim, DataView, mark_on};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Returns whether the last report of a lost node counts no longer. A restore can take the files of a global
 /// service away from such a node.

@@ -2,16 +2,20 @@
 
 use std::collections::BTreeSet;
 
+use crate::data::DataBindings;
+use crate::data::DataIdentities;
+use easy_ext::ext;
 use skep_proto::model::{DataKind, Node, Slot, Task};
 
 use super::DataView;
-use crate::store::{State, VolumeUser};
+use skep_manager_state::store::{State, VolumeUser};
 
-impl State {
+/// The slots that use the volumes of a node.
+#[ext(VolumeUsers)]
+pub impl State {
     /// Returns the slots that have a task on the node or are bound to it. Also returns the idle
     /// services, such as scheduled jobs, that the node's volumes would attract. A slot can occur twice.
-    #[must_use]
-    pub(crate) fn volume_users(&self, node: &Node) -> Vec<VolumeUser<'_>> {
+    fn volume_users(&self, node: &Node) -> Vec<VolumeUser<'_>> {
         let tasks = self.tasks_on(node.id).filter(|task| task.holds_resources());
         let mut users: Vec<_> = tasks.filter_map(|task| self.volume_user(task, node)).collect();
         for service in self.services().filter(|it| !it.removing && !it.spec.task.container.mounts.is_empty()) {

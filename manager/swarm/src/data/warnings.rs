@@ -10,7 +10,7 @@ use super::DataView;
 use super::binding::is_placed;
 use super::explain::{DataWait, name_of};
 use super::losses::is_stopped;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Maximum number of nodes, and of slots, that a message names.
 const NAMED_MAX: usize = 3;
@@ -46,11 +46,7 @@ pub(super) fn names(state: &State, nodes: &BTreeSet<NodeId>) -> String {
 
 /// Returns the warnings about the data of a service. `planned` contains the specs of the stack that
 /// is deployed with it.
-pub(crate) fn data_warnings(
-    state: &State,
-    (id, spec): (ServiceId, &ServiceSpec),
-    planned: &[&ServiceSpec],
-) -> Vec<String> {
+pub fn data_warnings(state: &State, (id, spec): (ServiceId, &ServiceSpec), planned: &[&ServiceSpec]) -> Vec<String> {
     if spec.task.data_mounts().next().is_none() || is_stopped(spec) {
         return Vec::new();
     }

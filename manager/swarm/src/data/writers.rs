@@ -6,6 +6,8 @@
 
 use std::collections::BTreeSet;
 
+use crate::data::DataIdentities;
+use easy_ext::ext;
 use skep_proto::model::data::is_temporary;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, DataMount, Moment, Service, ServiceId, Slot, Task};
@@ -13,7 +15,7 @@ use skep_proto::model::{DataKind, DataMount, Moment, Service, ServiceId, Slot, T
 use super::overlap::is_database;
 use super::tie::is_same_path;
 use super::{DataClaim, DataView, mark_on, repository_of};
-use crate::store::{ClaimState, State};
+use skep_manager_state::store::{ClaimState, State};
 
 /// The slot whose claim holds a whole service.
 pub(super) const FIRST: Slot = Slot::Replica(1);
@@ -36,9 +38,11 @@ enum WriterRank {
     Declared { changed_at: Moment, id: ServiceId },
 }
 
-impl State {
+/// The rules for the services that write the same data.
+#[ext(DataWriters)]
+pub(crate) impl State {
     /// Returns a hold that no longer holds, because the user has declared both writers.
-    pub(super) fn released(&self, hold: &DataClaim) -> DataClaim {
+    fn released(&self, hold: &DataClaim) -> DataClaim {
         let mut claim = hold.clone();
         let rival = std::mem::take(&mut claim.rival);
         if !claim.partners.contains(&rival) {
@@ -48,13 +52,13 @@ impl State {
     }
 
     /// Returns the names of the services that have used a source, and have mounted it ever since.
-    pub(super) fn steady_writers<'a>(&'a self, source: &str) -> impl Iterator<Item = &'a String> + use<'a> {
+    fn steady_writers(&self, source: &str) -> impl Iterator<Item = &String> {
         self.claims().on_source(source).filter(|it| it.state() == ClaimState::Active).map(|it| &it.service)
     }
 
     /// Returns whether a service that has given up a source still has a task on it, and this service would be
     /// a second server there.
-    pub(crate) fn awaits_former_writer(&self, service: &Service) -> bool {
+    fn awaits_former_writer(&self, service: &Service) -> bool {
         let view = DataView::of(self, service, service.current());
         for (mount, target) in view.written_targets() {
             for old in self.claims().on_source(&view.source_in(&mount, FIRST)) {

@@ -15,7 +15,7 @@ use skep_proto::model::{Moment, NodeId, Task, TaskState, TaskStatus};
 use skep_proto::pb;
 
 use super::intake;
-use crate::store::{ObservedStatus, State};
+use skep_manager_state::store::{ObservedStatus, State};
 
 /// Status message of a node whose keeper reports.
 pub(super) const DAEMON_AWAY: &str = "its daemon is away, but the machine and its containers run";

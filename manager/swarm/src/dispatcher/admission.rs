@@ -5,8 +5,8 @@ use skep_proto::model::NodeId;
 use skep_proto::pb;
 
 use super::registry::end_session_because;
-use crate::caller::{Caller, CallerError};
-use crate::store::State;
+use skep_manager_state::caller::{Caller, CallerError};
+use skep_manager_state::store::State;
 
 /// The decision to serve, redirect or refuse an agent's new stream.
 #[derive(Clone, Debug, PartialEq)]
@@ -69,8 +69,8 @@ mod tests {
     use skep_proto::model::{ClusterId, KeyFingerprint, NodeRole};
 
     use super::*;
-    use crate::caller::CertifiedNode;
     use crate::fixture::{World, manager_state, node_id};
+    use skep_manager_state::caller::CertifiedNode;
 
     fn caller(node: u32, cluster: u128) -> Caller {
         let (role, key) = (NodeRole::Worker, KeyFingerprint::of_spki(b"key"));

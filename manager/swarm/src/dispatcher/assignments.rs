@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::data::KeptHostnames;
 use prost::Message;
 use skep_proto::model::backup::TRIAL_LABEL;
 use skep_proto::model::data::{JOB_LABEL, REPLICAS_LABEL};
@@ -11,7 +12,7 @@ use skep_proto::model::stop::LONG_GRACE_LABEL;
 use skep_proto::model::{DesiredState, Mode, NodeId, Service, ServiceId, Slot, Task, TaskId, TaskState};
 use skep_proto::pb;
 
-use crate::store::{ChangedTasks, State};
+use skep_manager_state::store::{ChangedTasks, State};
 
 /// Maximum number of tasks in one message. This many tasks need about 40 KiB, not counting their
 /// specs.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skep_proto::model::{Moment, NodeDescription, NodeId, NodeStatus, SessionId};
 
-use crate::store::{Change, ObservedStatus, ProposeError, Transaction};
+use skep_manager_state::store::{Change, ObservedStatus, ProposeError, Transaction};
 
 /// Maximum number of task statuses in one proposal. A RUNNING status has about 150 bytes, so a
 /// proposal stays below one megabyte. Further statuses go into the next proposal, a few
@@ -247,7 +247,7 @@ mod tests {
     use skep_proto::model::{NodeState, TaskId, TaskState, TaskStatus};
 
     use super::*;
-    use crate::store::codec;
+    use skep_manager_state::store::codec;
 
     fn node(id: u128, state: NodeState, described: bool) -> PendingWrite {
         let status = NodeStatus::new(state, "", "");

@@ -10,7 +10,7 @@ use skep_proto::model::image::digest_in;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{ContainerSpec, Service};
 
-use crate::store::State;
+use skep_manager_state::store::State;
 
 fn names(container: &ContainerSpec) -> impl Iterator<Item = &str> {
     container.images().chain([container.image_digest.as_str()]).filter(|name| name.contains('@'))

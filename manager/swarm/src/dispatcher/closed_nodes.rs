@@ -6,10 +6,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use crate::fit::NodeFit;
 use skep_proto::model::NodeId;
 use skep_proto::pb;
 
-use crate::store::{SharedSetting, State};
+use skep_manager_state::store::{SharedSetting, State};
 
 /// The addresses that one session has sent to its node.
 #[derive(Clone, Debug, Default)]

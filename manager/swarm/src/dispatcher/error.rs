@@ -3,7 +3,7 @@
 use skep_proto::convert::ConvertError;
 use skep_proto::model::{NodeId, TaskId};
 
-use crate::caller::CallerError;
+use skep_manager_state::caller::CallerError;
 
 /// The reason why the manager refused or ended a session.
 #[derive(Debug, thiserror::Error)]

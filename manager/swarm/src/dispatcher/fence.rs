@@ -20,7 +20,7 @@ use std::time::Duration;
 use skep_proto::model::{Moment, NodeId, NodeState, Task, TaskState, TaskStatus};
 
 use super::heartbeat::seconds;
-use crate::store::{ObservedStatus, State};
+use skep_manager_state::store::{ObservedStatus, State};
 
 /// Delay before a task status is proposed again if it has not yet appeared in the cluster state.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

@@ -15,8 +15,10 @@ use skep_proto::model::{ClusterEpoch, FeatureLevel, NodeDescription, Platform, T
 use skep_proto::pb;
 
 use super::error::DispatchError;
-use crate::limits::{ENGINE_LABELS_BYTES_MAX, MANAGERS_NAMED_MAX, NAME_BYTES_MAX, REASON_BYTES_MAX, SERVICE_PORTS_MAX};
-use crate::store::NodeCredentials;
+use skep_manager_state::limits::{
+    ENGINE_LABELS_BYTES_MAX, MANAGERS_NAMED_MAX, NAME_BYTES_MAX, REASON_BYTES_MAX, SERVICE_PORTS_MAX,
+};
+use skep_manager_state::store::NodeCredentials;
 
 /// Length in bytes of a SHA-256 digest. Agents identify root certificates by such digests.
 const DIGEST_LEN: usize = 32;

@@ -53,7 +53,7 @@
 //! - **Why a session does not send one message per change:** an agent needs only the current state.
 //!   When a session wakes up, it compares its node's tasks with the assignments that it has already
 //!   sent. So startup, normal operation and recovery use the same code. To save time, the session
-//!   compares only the tasks that have changed ([`crate::store::ChangedTasks`]). If the session has
+//!   compares only the tasks that have changed ([`skep_manager_state::store::ChangedTasks`]). If the session has
 //!   missed too many changes, it compares all tasks.
 //!
 //! Read next: [`session`] (the state machine of one session), [`node_monitor`] (which nodes are
@@ -85,6 +85,4 @@ pub mod settings;
 mod tunnel;
 
 pub use error::DispatchError;
-#[cfg(test)]
-pub(crate) use node_monitor::DownReason;
 pub use service::Dispatcher;

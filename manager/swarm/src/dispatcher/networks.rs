@@ -10,6 +10,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::data::KeptHostnames;
 use prost::Message;
 use skep_proto::model::digest::{PartDigests, part_digests, part_of};
 use skep_proto::model::stack::stack_of;
@@ -22,7 +23,7 @@ use skep_proto::pb::network_change::Change;
 
 use super::closed_nodes::SentAddresses;
 use super::peers::{NodeOverlays, SentPeers};
-use crate::store::{NetworkMember, State, is_ready};
+use skep_manager_state::store::{NetworkMember, State, is_ready};
 
 /// Maximum size of one update message (a page), in bytes. Once a page reaches this size, further
 /// changes go into the next page.

@@ -16,8 +16,8 @@ use super::fence::{self, FenceTimers};
 use super::heartbeat::{Deadlines, HeartbeatSettings, return_grace, return_work, seconds};
 use super::registry::end_session_because;
 use super::settings::{SessionSettings, read_settings};
-use crate::group::Predecessor;
-use crate::store::{ChangedObjects, State};
+use skep_manager_state::group::Predecessor;
+use skep_manager_state::store::{ChangedObjects, State};
 
 /// After an agent's `Goodbye` message, the leader waits at least this long before it marks the node
 /// as down. So an agent can restart during an upgrade without having its tasks replaced. If the
@@ -108,21 +108,24 @@ pub struct NodeMonitor {
 
 /// Why the leader marks a node as down.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-pub(crate) enum DownReason {
+pub enum DownReason {
+    /// The node has said that it leaves.
     #[error("the node has left the swarm")]
     Left,
     /// Its machine has reported for this time without its daemon.
     #[error("its daemon has been away for more than {}", seconds(*.0))]
     DaemonLost(Duration),
+    /// The node has said that it stops.
     #[error("{STOPPED}")]
     Stopped,
+    /// Nothing has come from the node for this time.
     #[error("no heartbeat for {}", seconds(*.0))]
     Silent(Duration),
 }
 
 impl DownReason {
     /// Returns the status of a node with this address.
-    pub(crate) fn status(self, address: &str) -> NodeStatus {
+    pub fn status(self, address: &str) -> NodeStatus {
         let down_cause = match self {
             Self::Left => DownCause::Left,
             Self::DaemonLost(_) => DownCause::DaemonLost,

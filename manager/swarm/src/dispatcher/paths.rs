@@ -7,8 +7,9 @@ use skep_proto::model::data::DATA_BYTES_MAX;
 use skep_proto::model::{FeatureLevel, NodeId};
 use skep_proto::pb;
 
+use crate::data::DataIdentities;
 use crate::platform::{NodeOrders, SharedRules};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// The paths that a session has sent to its agent.
 #[derive(Debug, Default)]

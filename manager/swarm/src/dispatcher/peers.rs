@@ -15,7 +15,7 @@ use skep_proto::model::{NetworkContent, NodeId, ObjectId, ObjectKind, ServiceId}
 use skep_proto::pb;
 use skep_proto::pb::network_change::Change;
 
-use crate::store::{SMALL_SWARM_MAX, SharedSetting, State};
+use skep_manager_state::store::{SMALL_SWARM_MAX, SharedSetting, State};
 
 /// Which peers a node gets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -14,7 +14,7 @@ use skep_proto::model::Moment;
 use skep_proto::pb;
 use skep_proto::pb::agent_message::Message as FromAgent;
 
-use crate::limits::{ALLOWANCE, ENTRY_PRICE, KIB_PRICE, MESSAGE_PRICE, TASK_PRICE};
+use skep_manager_state::limits::{ALLOWANCE, ENTRY_PRICE, KIB_PRICE, MESSAGE_PRICE, TASK_PRICE};
 
 /// Rate limiter for one node (a leaky bucket). Each message adds its cost to the node's debt, and
 /// the debt drains over time.

@@ -217,7 +217,7 @@ pub(crate) fn end_session_because(reason: &str) -> pb::EndSession {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::ALLOWANCE;
+    use skep_manager_state::limits::ALLOWANCE;
 
     #[test]
     fn new_session_of_a_node_ends_the_old_session() {

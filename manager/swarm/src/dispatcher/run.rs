@@ -16,8 +16,8 @@ use super::node_monitor::{MonitorEffect, NodeMonitor};
 use super::registry::SessionHandle;
 use super::service::{Dispatcher, QueuedEvent, TermChannels};
 use super::settings::SessionSettings;
-use crate::store::{ProposeError, Store, Subscription, Topics, Transaction};
-use crate::sys;
+use skep_manager_state::store::{ProposeError, Store, Subscription, Topics, Transaction};
+use skep_manager_state::sys;
 
 const TUNNEL_CHECK_PERIOD: Duration = Duration::from_secs(2);
 
@@ -142,7 +142,7 @@ fn fill(batch: &mut Batch, waiting: &mut mpsc::Receiver<PendingWrite>) {
 }
 
 /// Turns the encryption of an upgraded swarm on as soon as its nodes are ready for it. Ends when `stop` is cancelled.
-pub(crate) async fn move_to_tunnel(store: Store, stop: CancellationToken) {
+pub async fn move_to_tunnel(store: Store, stop: CancellationToken) {
     let moving = async {
         loop {
             tokio::time::sleep(TUNNEL_CHECK_PERIOD).await;
@@ -281,7 +281,7 @@ mod tests {
 
     use super::super::batch::{BATCH_MAX, ReportId};
     use super::*;
-    use crate::store::ObservedStatus;
+    use skep_manager_state::store::ObservedStatus;
 
     #[test]
     fn reports_stay_queued_while_the_batch_is_full() {

@@ -27,13 +27,13 @@ use super::node_monitor::{SessionEnd, SessionEvent};
 use super::registry::{SessionHandle, SessionRegistry};
 use super::session::say;
 use super::settings::SessionSettings;
-use crate::caller::{Caller, PeerAddress};
-use crate::group::{Leadership, Predecessor};
-use crate::proof::{Claim, proof};
-use crate::store::Store;
-use crate::sys::{self, Clock};
 use arrival::Arrival;
 use open_session::OpenSession;
+use skep_manager_state::caller::{Caller, PeerAddress};
+use skep_manager_state::group::{Leadership, Predecessor};
+use skep_manager_state::proof::{Claim, proof};
+use skep_manager_state::store::Store;
+use skep_manager_state::sys::{self, Clock};
 
 /// Maximum number of messages in the send queue of one connection. Further messages wait in the
 /// session. The session computes no new messages until all waiting messages are sent.

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use crate::data::LastUses;
 use crate::platform::SharedRules;
 use skep_proto::chain::chain;
 use skep_proto::convert::required;
@@ -28,7 +29,7 @@ use super::networks::SentNetworks;
 use super::node_monitor::SessionEnd;
 use super::paths::SentPaths;
 use super::settings::SessionSettings;
-use crate::store::{ChangedTasks, NodeCredentials, ObservedStatus, StackMasks, State, UsageRound};
+use skep_manager_state::store::{ChangedTasks, NodeCredentials, ObservedStatus, StackMasks, State, UsageRound};
 
 /// The state and the message queue of one node's session.
 #[derive(Debug)]

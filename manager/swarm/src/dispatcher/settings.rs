@@ -8,7 +8,7 @@ use rustls_pki_types::pem::PemObject;
 use skep_proto::model::{Cluster, RootDigest};
 
 use super::heartbeat::scaled_period;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// The root certificates that every node must trust.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

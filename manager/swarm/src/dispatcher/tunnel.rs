@@ -6,7 +6,7 @@
 use skep_proto::model::{Cluster, Node, NodeState};
 use skep_proto::pb::{DataPathEncryption, TunnelUse};
 
-use crate::store::{Change, ClusterLoad, State};
+use skep_manager_state::store::{Change, ClusterLoad, State};
 
 pub(super) fn tunnel_use(state: &State) -> TunnelUse {
     match state.cluster().map(|cluster| cluster.spec.encryption) {

@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::error::ForwardError;
-use crate::limits::REQUEST_BYTES_MAX;
+use skep_manager_state::limits::REQUEST_BYTES_MAX;
 
 /// A request body that can be sent several times.
 #[derive(Debug)]

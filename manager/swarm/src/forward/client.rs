@@ -16,8 +16,8 @@ use tokio_util::task::TaskTracker;
 use super::body::AttemptBody;
 use super::error::ForwardError;
 use super::policy::LeaderTarget;
-use crate::limits::{FORWARD_CONNECTIONS_MAX, FORWARDED_CALLS_MAX};
-use crate::net::{DialError, Dialer};
+use skep_manager_state::limits::{FORWARD_CONNECTIONS_MAX, FORWARDED_CALLS_MAX};
+use skep_manager_state::net::{DialError, Dialer};
 
 /// Flow control window of one call. If a caller does not read its response, this manager buffers at
 /// most this many bytes of it.

@@ -6,13 +6,13 @@ use std::time::Duration;
 use skep_proto::model::NodeId;
 
 use super::quorum::QuorumStatus;
-use crate::caller::CallerError;
-use crate::net::DialError;
-use crate::store::{ProposeError, State};
+use skep_manager_state::caller::CallerError;
+use skep_manager_state::net::DialError;
+use skep_manager_state::store::{ProposeError, State};
 
 /// Names some nodes of an older version in brackets. Returns an empty string if there is none.
 pub(super) fn old_nodes(state: &State) -> String {
-    let old = state.nodes().filter(|node| node.description.protocol() < crate::feature::NEWEST);
+    let old = state.nodes().filter(|node| node.description.protocol() < skep_manager_state::feature::NEWEST);
     let names: Vec<_> =
         old.take(5).map(|it| format!("{} runs {}", it.description.hostname, it.description.engine_version)).collect();
     if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) }

@@ -8,14 +8,14 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::error::ForwardError;
-use crate::caller::{Caller, CallerError, CertifiedNode, ForwardedBy, PeerAddress};
-use crate::store::State;
+use skep_manager_state::caller::{Caller, CallerError, CertifiedNode, ForwardedBy, PeerAddress};
+use skep_manager_state::store::State;
 
 /// Header that identifies the original caller of a forwarded request. Only managers may set it.
-pub(crate) const CALLER: HeaderName = HeaderName::from_static("skep-caller");
+pub const CALLER: HeaderName = HeaderName::from_static("skep-caller");
 /// Response header that declines a forwarded call: the manager is not the leader and did not
 /// execute the call. The value is the leader's Raft id, or 0 if the leader is unknown.
-pub(crate) const NOT_LEADING: HeaderName = HeaderName::from_static("skep-not-leading");
+pub const NOT_LEADING: HeaderName = HeaderName::from_static("skep-not-leading");
 
 /// Value of the caller header for a caller without a certificate.
 const ANONYMOUS: &str = "anonymous";

@@ -21,7 +21,7 @@
 //!   caller gets an error, because only the caller knows whether a retry is safe. The error says
 //!   that the change may or may not have been made.
 //! - **No stale reads.** Before this manager answers a user's call, it confirms that it is still
-//!   the leader ([`crate::store::StoreView::barrier`]). So the response reflects every change that any
+//!   the leader ([`skep_manager_state::store::StoreView::barrier`]). So the response reflects every change that any
 //!   manager has acknowledged. The permission check is also up to date: a caller that was just
 //!   demoted to worker cannot use a manager's rights. If this manager is no longer the leader, it
 //!   forwards the call without executing it.

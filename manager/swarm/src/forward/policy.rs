@@ -8,8 +8,8 @@ use skep_proto::pb::{
     volumes_server,
 };
 
-use crate::caller::{Caller, CallerError, CertifiedNode};
-use crate::store::State;
+use skep_manager_state::caller::{Caller, CallerError, CertifiedNode};
+use skep_manager_state::store::State;
 
 /// Calls that any manager answers itself, although the other calls of the same gRPC service go to
 /// the leader. `GetRoot` needs no leader, because every manager has the root certificate. `Probe`

@@ -5,8 +5,8 @@ use std::fmt;
 
 use skep_proto::model::Node;
 
-use crate::group::quorum;
-use crate::store::State;
+use skep_manager_state::group::quorum;
+use skep_manager_state::store::State;
 
 /// Maximum number of managers that are listed by name in a message.
 const NAMED_MAX: usize = 5;
@@ -55,7 +55,7 @@ impl QuorumStatus {
     }
 
     /// Records whether the swarm has a leader that this manager does not hear.
-    pub(crate) fn cut_off(self, is_cut_off: bool) -> Self {
+    pub fn cut_off(self, is_cut_off: bool) -> Self {
         Self { is_cut_off, ..self }
     }
 
@@ -187,7 +187,7 @@ mod tests {
 
     use super::*;
     use crate::fixture::{World, manager_state};
-    use crate::store::Change;
+    use skep_manager_state::store::Change;
 
     fn status_text(managers: &[u64], reachable: &[u64]) -> String {
         let managers: Vec<(u64, String)> = managers.iter().map(|id| (*id, format!("10.0.0.{id}:2377"))).collect();

@@ -33,12 +33,12 @@ use super::policy::{
     needs_linearizable_read, route,
 };
 use super::quorum::QuorumStatus;
-use crate::caller::{Caller, CertifiedNode, PeerAddress};
-use crate::group::Reachability;
-use crate::limits::{JOIN_BYTES_MAX, JOIN_TIME_MAX};
-use crate::net::{Dialer, RequestHandler};
-use crate::store::{ProposeError, Store};
 use limiter::RequestLimiter;
+use skep_manager_state::caller::{Caller, CertifiedNode, PeerAddress};
+use skep_manager_state::group::Reachability;
+use skep_manager_state::limits::{JOIN_BYTES_MAX, JOIN_TIME_MAX};
+use skep_manager_state::net::{Dialer, RequestHandler};
+use skep_manager_state::store::{ProposeError, Store};
 
 /// Maximum time that a call waits for a leader. Two or three elections fit into this time.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -96,7 +96,8 @@ impl<S> LocalCalls<S> {
         self.0.forwarder.context.leader.clone()
     }
 
-    pub(crate) fn store(&self) -> &Store {
+    /// Returns the store of this manager.
+    pub fn store(&self) -> &Store {
         &self.0.forwarder.context.store
     }
 }
@@ -415,7 +416,11 @@ impl LeaderCall<'_> {
     fn request(&self, body: AttemptBody) -> Request<AttemptBody> {
         let mut request = Request::new(body);
         let path = self.head.uri.path_and_query().map_or("/", |path| path.as_str());
-        let uri = Uri::builder().scheme("http").authority(crate::caller::MANAGER_OU).path_and_query(path).build();
+        let uri = Uri::builder()
+            .scheme("http")
+            .authority(skep_manager_state::caller::MANAGER_OU)
+            .path_and_query(path)
+            .build();
         *request.uri_mut() = uri.expect("the path was that of a request");
         *request.method_mut() = self.head.method.clone();
         *request.version_mut() = Version::HTTP_2;

@@ -2,11 +2,11 @@
 
 use skep_proto::model::NodeId;
 
-use crate::caller::CallerError;
-use crate::feature::IncompatibleLevels;
-use crate::group::QuorumLoss;
-use crate::net::NetError;
-use crate::store::ProposeError;
+use skep_manager_state::caller::CallerError;
+use skep_manager_state::feature::IncompatibleLevels;
+use skep_manager_state::group::QuorumLoss;
+use skep_manager_state::net::NetError;
+use skep_manager_state::store::ProposeError;
 
 /// The reason why a manager could not join or leave the Raft group.
 #[derive(Debug, thiserror::Error)]

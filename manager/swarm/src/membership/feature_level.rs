@@ -1,10 +1,10 @@
-//! Decides when the cluster's feature level can be raised (see [`crate::feature`]).
+//! Decides when the cluster's feature level can be raised (see [`skep_manager_state::feature`]).
 
 use skep_proto::model::{FeatureLevel, NodeState};
 
-use crate::feature::OLDEST;
-use crate::group::Group;
-use crate::store::State;
+use skep_manager_state::feature::OLDEST;
+use skep_manager_state::group::Group;
+use skep_manager_state::store::State;
 
 /// Returns the newest level that the swarm can honour, if it is higher than the current one.
 ///
@@ -34,8 +34,8 @@ mod tests {
 
     use super::*;
     use crate::fixture::World;
-    use crate::group::MemberView;
-    use crate::store::Change;
+    use skep_manager_state::group::MemberView;
+    use skep_manager_state::store::Change;
 
     fn member(id: u64, is_reachable: bool, newest: Option<u32>) -> MemberView {
         MemberView { id, is_voter: true, matched: 0, is_reachable, newest_level: newest.map(FeatureLevel) }

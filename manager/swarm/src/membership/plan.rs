@@ -2,8 +2,8 @@
 
 use skep_proto::model::{ManagerStatus, Node, NodeId, NodeRole};
 
-use crate::group::{Group, MemberChange, QuorumLoss};
-use crate::store::{Change, State};
+use skep_manager_state::group::{Group, MemberChange, QuorumLoss};
+use skep_manager_state::store::{Change, State};
 
 /// A learner becomes a voter only if it is at most this many log entries behind. A busy cluster
 /// writes this many entries during one network round trip.

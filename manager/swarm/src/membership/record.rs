@@ -7,8 +7,8 @@ use skep_proto::model::{ManagerStatus, Node, NodeId, NodeRole, NodeSpec};
 use skep_proto::pb;
 
 use super::error::MembershipError;
-use crate::group::Group;
-use crate::store::{Change, State};
+use skep_manager_state::group::Group;
+use skep_manager_state::store::{Change, State};
 
 /// Returns the change that stores a node as a manager. Returns `None` if the state already shows
 /// the node as a manager.
@@ -37,7 +37,7 @@ pub(crate) fn demotion_change(state: &State, node: NodeId) -> Option<Change> {
 /// Returns whether a node is still a Raft member with this Raft id, as far as the leader knows. The
 /// id may be in either the state or the Raft group, because a new manager appears in the state
 /// before it joins the group. The caller must add a signed proof to the reply (see
-/// [`crate::proof`]).
+/// [`skep_manager_state::proof`]).
 #[must_use]
 pub fn raft_membership(state: &State, group: &Group, node: NodeId, raft_id: u64) -> pb::RaftMembershipReply {
     let there = state.node(node);
@@ -54,7 +54,7 @@ pub fn raft_membership(state: &State, group: &Group, node: NodeId, raft_id: u64)
 mod tests {
     use super::*;
     use crate::fixture::manager_state;
-    use crate::group::MemberView;
+    use skep_manager_state::group::MemberView;
 
     #[test]
     fn manager_with_an_unknown_raft_id_is_considered_removed() {
@@ -67,8 +67,11 @@ mod tests {
             assert_eq!((reply.is_removed, reply.must_leave), (is_removed, false), "{raft_id}");
         }
         let change = demotion_change(&state, node).unwrap();
-        let transaction = crate::store::Transaction { changes: vec![change], at: skep_proto::model::Moment(9) };
-        state.apply(99, vec![transaction], &mut crate::store::ChangedObjects::default())[0].clone().unwrap();
+        let transaction =
+            skep_manager_state::store::Transaction { changes: vec![change], at: skep_proto::model::Moment(9) };
+        state.apply(99, vec![transaction], &mut skep_manager_state::store::ChangedObjects::default())[0]
+            .clone()
+            .unwrap();
         assert!(raft_membership(&state, &group, node, 2).must_leave);
     }
 }

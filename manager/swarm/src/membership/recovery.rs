@@ -3,7 +3,7 @@
 
 use skep_proto::model::{Cluster, ManagerStatus, Moment, Node, NodeId, NodeRole, NodeState, NodeStatus};
 
-use crate::store::{Change, State, Transaction};
+use skep_manager_state::store::{Change, State, Transaction};
 
 /// Maximum number of stored addresses of former managers. This is enough for the managers of
 /// several epochs.
@@ -25,7 +25,7 @@ pub fn force_new_cluster(state: &State, node: NodeId, status: &ManagerStatus, no
 /// Returns the first transaction of a new epoch, in which `node` is the only manager. In a cluster
 /// that is restored from a backup, this is a new node.
 #[must_use]
-pub(crate) fn new_epoch(state: &State, node: &Node, status: &ManagerStatus, now: Moment) -> Option<Transaction> {
+pub fn new_epoch(state: &State, node: &Node, status: &ManagerStatus, now: Moment) -> Option<Transaction> {
     let own = as_manager(node, status);
     let cluster = state.cluster()?;
     let epoch = cluster.epoch.next(now);
@@ -81,7 +81,7 @@ mod tests {
 
     use super::*;
     use crate::fixture::{World, manager_state, node_id, replicated};
-    use crate::store::ChangedObjects;
+    use skep_manager_state::store::ChangedObjects;
 
     fn status() -> ManagerStatus {
         ManagerStatus { raft_id: 77, address: "10.0.9.9:2377".into() }

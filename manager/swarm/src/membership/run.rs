@@ -11,9 +11,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::plan::{MembershipPlan, MembershipStep, plan};
 use super::unconnected::UnconnectedNodes;
-use crate::store::{Change, Store, Topics, Transaction};
-use crate::sys;
-use crate::sys::Consensus;
+use skep_manager_state::store::{Change, Store, Topics, Transaction};
+use skep_manager_state::sys;
+use skep_manager_state::sys::Consensus;
 
 /// Maximum interval between planning runs. The loop must run even without state changes, because a
 /// learner may have caught up in the meantime.
@@ -87,7 +87,7 @@ async fn apply_step(store: &Store, consensus: &dyn Consensus, step: MembershipSt
 }
 
 /// Removes nodes that never connected, until `stop` is cancelled.
-pub(crate) async fn remove_unconnected_nodes(store: Store, stop: CancellationToken) {
+pub async fn remove_unconnected_nodes(store: Store, stop: CancellationToken) {
     stop.run_until_cancelled(check_unconnected(&store)).await;
 }
 

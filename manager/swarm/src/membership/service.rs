@@ -12,13 +12,13 @@ use tonic::{Request, Response, Status};
 use super::error::MembershipError;
 use super::record::{demotion_change, join_change, raft_membership};
 use super::run::TOPICS;
-use crate::caller::{Caller, CallerError, CertifiedNode, PeerAddress};
-use crate::feature::{ManagerLevels, check_peer};
-use crate::group::Group;
-use crate::net::Dialer;
-use crate::proof::{Claim, proof};
-use crate::store::{CallStore, Change, EpochClaim, State, Store};
-use crate::sys::Consensus;
+use skep_manager_state::caller::{Caller, CallerError, CertifiedNode, PeerAddress};
+use skep_manager_state::feature::{ManagerLevels, check_peer};
+use skep_manager_state::group::Group;
+use skep_manager_state::net::Dialer;
+use skep_manager_state::proof::{Claim, proof};
+use skep_manager_state::store::{CallStore, Change, EpochClaim, State, Store};
+use skep_manager_state::sys::Consensus;
 
 /// Maximum time that a call waits for the membership loop to complete a change. This time is long
 /// enough for several elections.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use skep_proto::model::{Moment, NodeId};
 
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// Timeout for a new node's first connection. Each new leader restarts this timer. `skep swarm
 /// join` waits only ten seconds, but a machine may be shut down during the join. The long timeout

@@ -17,12 +17,15 @@
 
 use std::time::Duration;
 
+use crate::data::DataBindings;
+use crate::data::FirstWrites;
+use crate::data::SharedDatabases;
 use skep_proto::model::{DesiredState, Mode, Moment, Task, TaskState};
 
 use super::plan::{AllowedStops, PlanDraft, SuccessorOptions, stop_task};
 use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{monitor, restart, room};
-use crate::store::Change;
+use skep_manager_state::store::Change;
 
 /// How long a replacement may wait for a node. After this time, the orchestrator checks whether the
 /// replacement fits on any node. If it fits nowhere, the old task may stop first. Two seconds are

@@ -31,8 +31,8 @@ use super::plan::PlanDraft;
 use super::update::{set_status, under_way};
 use super::view::{PlannerView, SlotTasks};
 use super::{displaced, monitor};
-use crate::store::Change;
 use crate::updates::{ReleaseGate, fallback_spec};
+use skep_manager_state::store::Change;
 
 /// Records the failure of a new task, or pauses or rolls back the update. Returns `true` if a
 /// change was added to the plan. The caller must then add no other change.

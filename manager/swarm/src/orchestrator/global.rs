@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use crate::fit::NodeFit;
 use skep_proto::model::{Availability, DesiredState, Node, NodeId, NodeState, Slot, TaskState};
 
 use super::plan::{PlanDraft, stop_task};
 use super::slot::{self, SlotPhase};
 use super::view::{PlannerView, SlotTasks};
 use super::{failure, reaper, update};
-use crate::store::Change;
+use skep_manager_state::store::Change;
 
 /// Whether a global service must have a task on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

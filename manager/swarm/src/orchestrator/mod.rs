@@ -60,8 +60,7 @@ mod work_queue;
 
 pub use drain::PLACEMENT_TIME_MAX;
 pub use plan::{CHANGES_MAX, PROPOSED_MAX, REASONS_MAX, TaskPlan, plan};
-#[cfg(test)]
-pub(crate) use plan::{LeaderMemory, plan_as_leader};
+pub use plan::{LeaderMemory, plan_as_leader};
 pub use planner::{PlannedService, Planner, PlanningRound, RETRY_AFTER, TransactionBatch};
 pub use reaper::{ORPHANED_AFTER, plan_nodes};
 pub use run::{TOPICS, run};

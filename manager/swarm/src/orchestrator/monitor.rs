@@ -23,6 +23,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::data::SharedDatabases;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::stop::stop_time_max;
 use skep_proto::model::{

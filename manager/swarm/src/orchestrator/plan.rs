@@ -8,7 +8,7 @@ use skep_proto::model::{DesiredState, Moment, Seed, Service, ServiceId, Slot, Ta
 use super::view::PlannerView;
 use super::{global, job, reaper, replicated};
 use crate::platform::{NoPlatform, PlatformRules};
-use crate::store::{Change, State, Transaction};
+use skep_manager_state::store::{Change, State, Transaction};
 
 /// Maximum number of changes in one proposal. Applying a change takes about a microsecond, so
 /// readers wait for a few milliseconds at most.
@@ -39,13 +39,13 @@ pub struct TaskPlan {
 
 /// The facts that only the leader knows, because the state does not contain them.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LeaderMemory<'a> {
+pub struct LeaderMemory<'a> {
     /// The time when this manager became the leader.
-    pub(crate) led_since: Moment,
+    pub led_since: Moment,
     /// The last time at which this leader saw a node become available for tasks, or zero.
-    pub(crate) node_arrived_at: Moment,
+    pub node_arrived_at: Moment,
     /// They say whether an update may go on.
-    pub(crate) rules: &'a dyn PlatformRules,
+    pub rules: &'a dyn PlatformRules,
 }
 
 /// Plans which tasks of a service to create, stop and delete. The plan is empty if the service does
@@ -58,7 +58,7 @@ pub fn plan(state: &State, service: ServiceId, (now, led_since): (Moment, Moment
 }
 
 /// Does the same as [`plan`], with all that the leader knows.
-pub(crate) fn plan_as_leader(
+pub fn plan_as_leader(
     state: &State,
     service: ServiceId,
     now: Moment,

@@ -15,7 +15,9 @@ use super::reaper::plan_nodes;
 use super::view::CLOCK_TOLERANCE;
 use super::work_queue::WorkQueue;
 use crate::platform::{RulesChange, SharedRules};
-use crate::store::{Change, ChangedObjects, FULL_DISK_RETRY, Refusal, Release, State, Transaction, TransactionResult};
+use skep_manager_state::store::{
+    Change, ChangedObjects, FULL_DISK_RETRY, Refusal, State, Transaction, TransactionResult,
+};
 
 /// Delay before a retry after a refused plan or a failed proposal. The retry usually comes sooner:
 /// a plan is refused because the state has changed, and that state change wakes the loop. The delay
@@ -306,7 +308,7 @@ mod tests {
             }
             world.edit_node(2, |node| drop(node.spec.labels.insert("a".into(), "b".into())));
             assert_eq!(run(&mut world, 1), task);
-            let step = crate::api::rollout::next_step(&world.state, world.state.task(task).unwrap(), world.now);
+            let step = crate::requests::rollout::next_step(&world.state, world.state.task(task).unwrap(), world.now);
             let expected = if is_rejected_while_waiting { "next try in 59s" } else { "starts in 59s; failed 5 times" };
             assert_eq!(step.unwrap(), expected);
 

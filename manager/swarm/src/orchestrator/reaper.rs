@@ -3,13 +3,16 @@
 
 use std::time::Duration;
 
+use crate::data::ClaimRecords;
+use crate::data::FirstWrites;
+use crate::data::SharedDatabases;
 use skep_proto::model::{ClusterSpec, DesiredState, Moment, Node, NodeState, Seed, Task, TaskState, TaskStatus};
 
 use super::plan::{PROPOSED_MAX, PlanDraft, TaskPlan};
 use super::slot::{self, SlotPhase};
 use super::view::{PlannerView, SlotTasks};
 use super::{displaced, monitor};
-use crate::store::{Change, ObservedStatus, State};
+use skep_manager_state::store::{Change, ObservedStatus, State};
 
 /// How long a node may be down before its tasks are marked as orphaned. Until then, the tasks keep
 /// their reserved resources, because they may still run. A day lets an operator repair a node that

@@ -17,7 +17,8 @@ use super::plan::{CHANGES_MAX, PlanDraft, stop_task};
 use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{monitor, room};
 use crate::balance;
-use crate::store::Change;
+use crate::data::FirstWrites;
+use skep_manager_state::store::Change;
 
 /// A move is cancelled if its new task is not running after this time. The time is sufficient to
 /// pull a large image.

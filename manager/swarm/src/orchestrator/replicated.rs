@@ -9,8 +9,10 @@ use super::plan::{PlanDraft, stop_task};
 use super::slot::{self, SlotPhase};
 use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{drain, failure, reaper, rebalance, update};
+use crate::data::DataIdentities;
+use crate::data::FirstWrites;
 use crate::data::image_volumes::has_image_volume_of;
-use crate::store::{Change, ObservedStatus, State};
+use skep_manager_state::store::{Change, ObservedStatus, State};
 
 /// Plans a replicated service. Returns `None` if the service is not replicated.
 pub(super) fn plan(view: &PlannerView<'_>, draft: &mut PlanDraft) -> Option<()> {

@@ -8,6 +8,10 @@
 
 use std::cell::LazyCell;
 
+use crate::data::DataBindings;
+use crate::data::FirstWrites;
+use crate::data::NeededData;
+use crate::fit::NodeFit;
 use skep_proto::model::{DesiredState, Node, Revision, Service, Task, TaskState, UpdateStatus};
 
 use super::drain::PLACEMENT_TIME_MAX;
@@ -15,7 +19,7 @@ use super::monitor::old_beside;
 use super::plan::{PlanDraft, stop_task};
 use super::update::set_status;
 use super::view::{PlannerView, SlotTasks};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// Stops the old task if it is the only thing that keeps the new task from starting. Returns
 /// whether the old task was stopped.

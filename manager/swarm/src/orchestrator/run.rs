@@ -8,8 +8,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::planner::{Planner, RETRY_AFTER, TransactionBatch};
-use crate::store::{ProposeError, Store, Topics};
-use crate::sys::{PlanningClock, StepTimer, seed};
+use skep_manager_state::store::{ProposeError, Store, Topics};
+use skep_manager_state::sys::{PlanningClock, StepTimer, seed};
 
 /// The kinds of changes that wake the loop.
 pub const TOPICS: Topics = Topics { services: true, nodes: true, cluster: true, ..Topics::NONE };
@@ -97,7 +97,7 @@ mod tests {
     use super::run;
     use crate::fixture::replicated;
     use crate::fixture::run::{RunningLoop, SERVICE};
-    use crate::store::Change;
+    use skep_manager_state::store::Change;
 
     #[tokio::test]
     async fn orchestrator_loop_manages_the_tasks_of_a_service() {

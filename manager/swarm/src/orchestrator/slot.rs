@@ -21,6 +21,7 @@
 
 use std::time::Duration;
 
+use crate::data::SharedDatabases;
 use skep_proto::model::spec::STOP_GRACE_DEFAULT;
 use skep_proto::model::stop::stop_time_max;
 use skep_proto::model::{DesiredState, Moment, Slot, Task, TaskState};
@@ -30,7 +31,7 @@ use super::restart::{self, RestartDecision};
 use super::update::under_way;
 use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{drain, failure, monitor, room};
-use crate::store::Change;
+use skep_manager_state::store::Change;
 
 /// Extra time to wait for an old task after its time to stop. The margin allows for a lost
 /// heartbeat, a slow process exit, and the time to send and commit the node's status report. After

@@ -22,7 +22,7 @@
 //! If this node shares a network with the service, all running slots wait.
 //!
 //! **Requests.** With routes, the update stops no task and does not complete until the leader's findings
-//! allow it (`policy/trials.rs`).
+//! allow it (see `platform.rs`).
 //!
 //! **Failed slots** do not count towards the parallelism if the update continues despite failures
 //! ([`failure`]). The update then completes with a failure in its status. This failure is cleared
@@ -34,8 +34,10 @@ use super::plan::{PROPOSED_MAX, PlanDraft, REASONS_MAX, SuccessorOptions, stop_t
 use super::slot::{SlotPhase, blockers};
 use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{displaced, drain, failure, monitor, room};
-use crate::store::Change;
+use crate::data::ImageVolumes;
+use crate::data::SharedDatabases;
 use crate::updates::{ReleaseGate, spec_in_force};
+use skep_manager_state::store::Change;
 
 /// Maximum number of running slots that are updated in one plan. The changes for these slots form
 /// one transaction, which must fit into a proposal. The next plan updates more slots.

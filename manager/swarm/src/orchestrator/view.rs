@@ -12,8 +12,9 @@ use skep_proto::model::{
 };
 
 use super::drain::PLACEMENT_TIME_MAX;
-use crate::store::State;
+use crate::data::SharedDatabases;
 use crate::updates::ReleaseGate;
+use skep_manager_state::store::State;
 
 /// How far a stored timestamp may be ahead of the leader's clock and still count as correct.
 pub(super) const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use skep_proto::model::{ClusterSpec, FeatureLevel, Moment, ServiceId};
 
+use crate::fit::NodeFit;
 use crate::fit::ResolvedAffinity;
-use crate::store::{ChangedObjects, State};
+use skep_manager_state::store::{ChangedObjects, State};
 
 /// Interval between full scans, which plan all services even if nothing has changed. A full scan
 /// takes milliseconds. It is a safety net in case a bug loses a change notification.

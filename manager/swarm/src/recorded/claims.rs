@@ -22,12 +22,12 @@ use skep_proto::model::{
 };
 use skep_proto::pb::{self, backup_record::Record};
 
-use super::super::fixture::{node, spec, status, transaction};
-use super::super::{Change, ChangedObjects, DataClaim, ObservedStatus, State, TaskPlacement, codec};
-use super::recorded_log::{assert_snapshots_lose_nothing, entries, snapshot};
+use super::log::{assert_snapshots_lose_nothing, entries, snapshot};
 use crate::data::DataView;
-use crate::feature::{NEWEST, OLDEST};
+use crate::fixture::records::{node, spec, status, transaction};
 use crate::fixture::{World, pending};
+use skep_manager_state::feature::{NEWEST, OLDEST};
+use skep_manager_state::store::{Change, ChangedObjects, DataClaim, ObservedStatus, State, TaskPlacement, codec};
 
 /// The levels with such a log, and their digests.
 const DIGESTS: [(u32, &str); 2] = [
@@ -404,10 +404,10 @@ fn record(seed: Seed) -> Vec<u8> {
 }
 
 fn path(level: u32) -> String {
-    format!("{}/src/store/tests/level-{level}-claims.log", env!("CARGO_MANIFEST_DIR"))
+    format!("{}/src/recorded/level-{level}-claims.log", env!("CARGO_MANIFEST_DIR"))
 }
 
-pub(in crate::store) fn log(level: u32) -> Vec<u8> {
+pub(super) fn log(level: u32) -> Vec<u8> {
     std::fs::read(path(level)).unwrap()
 }
 

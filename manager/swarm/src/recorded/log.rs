@@ -19,17 +19,17 @@ use skep_proto::model::{
 };
 use skep_proto::pb;
 
-use super::super::fixture::{service_id, task_id, transaction};
-use super::super::{Change, ChangedObjects, State, StateBuilder, Store, Transaction, codec};
-use super::random_changes::random_change;
 use crate::data::DataView;
-use crate::feature::NEWEST;
 use crate::fixture::World;
 use crate::fixture::network::create_network;
+use crate::fixture::random::random_change;
+use crate::fixture::records::{service_id, task_id, transaction};
+use skep_manager_state::feature::NEWEST;
+use skep_manager_state::store::{Change, ChangedObjects, State, StateBuilder, Store, Transaction, codec};
 
 /// The recorded feature levels. Each entry has the level, its Raft log and the expected digest. The
 /// digest covers the final state and all results.
-pub(in crate::store) const RECORDED: [(u32, &[u8], &str); 9] = [
+pub(super) const RECORDED: [(u32, &[u8], &str); 9] = [
     (1, include_bytes!("level-1.log"), "1aa292a00bdd85dec2bad2be0b13dcd2892c04ce42029f442719c1c30e5a8b17"),
     (2, include_bytes!("level-2.log"), "d9809c901600d795107e4d050ef194032366d4efa1338fd3af0e3cf84aee3a84"),
     (3, include_bytes!("level-3.log"), "57e9027a407813160427ad56a0297b561e0a60802df5e8369679d96368817773"),
@@ -45,7 +45,7 @@ pub(in crate::store) const RECORDED: [(u32, &[u8], &str); 9] = [
 const TRANSACTIONS: u64 = 1_500;
 
 /// Returns the entries of a log with their indexes.
-pub(in crate::store) fn entries(log: &[u8]) -> impl Iterator<Item = (u64, Vec<Transaction>)> {
+pub(super) fn entries(log: &[u8]) -> impl Iterator<Item = (u64, Vec<Transaction>)> {
     let decode = |transaction| {
         let entry = pb::Entry { transactions: vec![transaction] }.encode_to_vec();
         codec::decode(&entry).unwrap().into_iter().map(Result::unwrap).collect()
@@ -78,7 +78,7 @@ fn object_change(state: &State, draw: u64) -> Change {
     match draw % 5 {
         0 => Change::RemoveObject { id, if_version },
         1 => Change::SetObjectLabels { id, if_version, labels: [("draw".to_owned(), draw.to_string())].into() },
-        _ => Change::CreateObject { id, spec: super::objects::spec(&format!("name{}", draw % 4), kind) },
+        _ => Change::CreateObject { id, spec: crate::fixture::objects::spec(&format!("name{}", draw % 4), kind) },
     }
 }
 
@@ -93,7 +93,7 @@ fn workload_change(state: &State, draw: u64) -> Change {
         (0, _) => Change::RemoveObject { id: network, if_version: version(ObjectKind::Network, network) },
         (1, _) => Change::PreemptTask { task, if_version: state.task(task).map_or(0, |task| task.meta.version) },
         (2, _) => {
-            let ObjectContent::Secret(content) = super::objects::spec("a", ObjectKind::Secret).content else {
+            let ObjectContent::Secret(content) = crate::fixture::objects::spec("a", ObjectKind::Secret).content else {
                 panic!("a secret has the content of a secret")
             };
             Change::AddObjectVersion { id: secret, if_version: version(ObjectKind::Secret, secret), content }
@@ -247,7 +247,7 @@ fn record(level: FeatureLevel) -> Vec<u8> {
 fn recorded_raft_logs_still_produce_the_same_state() {
     if let Ok(level) = std::env::var("SKEP_RECORD_LOG") {
         let log = record(FeatureLevel(level.parse().unwrap()));
-        let path = format!("{}/src/store/tests/level-{level}.log", env!("CARGO_MANIFEST_DIR"));
+        let path = format!("{}/src/recorded/level-{level}.log", env!("CARGO_MANIFEST_DIR"));
         std::fs::write(&path, &log).unwrap();
         panic!("recorded {path}; its digest is {}", replay(&log));
     }

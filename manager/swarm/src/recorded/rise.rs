@@ -6,13 +6,13 @@ use skep_proto::model::{
 };
 use skep_proto::pb;
 
-use super::data::EarlierView;
+use super::{claims, log};
 use crate::data::DataView;
-use crate::feature::{NEWEST, OLDEST};
+use crate::fixture::records::transaction;
 use crate::fixture::{World, replicated};
-use crate::store::fixture::transaction;
-use crate::store::tests::{recorded_claims, recorded_log};
-use crate::store::{Change, ChangedObjects, Refusal, State};
+use skep_manager_state::feature::{NEWEST, OLDEST};
+use skep_manager_state::store::EarlierView;
+use skep_manager_state::store::{Change, ChangedObjects, Refusal, State};
 
 const PER_SLOT: &str = "data-{{.Task.Slot}}";
 
@@ -151,11 +151,11 @@ fn assert_rise_keeps_homes(old: &State) -> usize {
 
 #[test]
 fn rise_at_any_entry_of_an_old_log_keeps_the_home_of_each_slot() {
-    let logs = recorded_log::RECORDED.iter().map(|(_, log, _)| log.to_vec()).chain([5, 8].map(recorded_claims::log));
+    let logs = log::RECORDED.iter().map(|(_, log, _)| log.to_vec()).chain([5, 8].map(claims::log));
     let mut compared = 0;
     for log in logs {
         let mut state = State::default();
-        for (index, transactions) in recorded_log::entries(&log) {
+        for (index, transactions) in log::entries(&log) {
             drop(state.apply(index, transactions, &mut ChangedObjects::default()));
             if state.feature_level() < FeatureLevel(8) && index.is_multiple_of(3) {
                 compared += assert_rise_keeps_homes(&state);

@@ -11,23 +11,26 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::model::{ApiRights, ApiRole, ServiceSpec};
 use skep_proto::pb;
 
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Returns the mark of a stack, if it is confined.
-pub(crate) fn stack_mark(state: &State, stack: &str) -> Option<ConfineMark> {
+pub fn stack_mark(state: &State, stack: &str) -> Option<ConfineMark> {
     let mut live = state.services_of_stack(stack).filter(|service| !service.removing);
     live.find_map(|service| ConfineMark::of(&service.spec.task.container.labels))
 }
 
 /// Returns whether [`mark`] can change a spec that replaces none. This needs no lock on the state.
-pub(crate) fn may_mark(rights: &ApiRights, spec: &pb::ServiceSpec) -> bool {
+pub fn may_mark(rights: &ApiRights, spec: &pb::ServiceSpec) -> bool {
     let mut keys = spec.task.iter().flat_map(|task| &task.container).flat_map(|container| container.labels.keys());
     rights.is_confined() || stack_of(&spec.labels).is_some() || keys.any(|key| key.starts_with(CONFINE_LABEL))
 }
 
 /// Writes or removes the mark of a requested spec. `stack` is that of a deploy. Returns a warning if the request
 /// cannot release the service.
-pub(crate) fn mark(
+///
+/// # Errors
+/// If the spec is not valid for a confined service.
+pub fn mark(
     state: &State,
     rights: &ApiRights,
     stack: Option<&str>,

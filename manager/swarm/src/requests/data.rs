@@ -5,8 +5,9 @@ use skep_proto::model::{DataKind, Service, ServiceId, ServiceSpec};
 use skep_proto::pb::{self, DataChoice};
 
 use super::{ApiError, lookup};
+use crate::data::Replacements;
 use crate::data::review::{DataReview, SpecChange, SpecOrigin, review};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// Checks the spec of a call that creates or updates one service. Returns the claims that belong into
 /// the same transaction, and the warnings. `deployed` is set if the call is a part of a deploy.
@@ -65,7 +66,7 @@ pub fn removal(state: &State, service: &Service) -> Vec<Change> {
 ///
 /// # Errors
 /// If the earlier spec would corrupt data, or could not start.
-pub(crate) fn admit_rollback(state: &State, service: &Service, change: &Change) -> Result<Vec<String>, ApiError> {
+pub fn admit_rollback(state: &State, service: &Service, change: &Change) -> Result<Vec<String>, ApiError> {
     let Change::RollbackService { to, .. } = change else { return Ok(Vec::new()) };
     let specs = service.past_spec(*to).map(|spec| (service.id, spec)).into_iter().collect();
     let change = SpecChange { origin: SpecOrigin::Rollback, specs, ..SpecChange::default() };
@@ -98,7 +99,7 @@ pub fn rebind(state: &State, request: &pb::RebindDataRequest) -> Result<(Vec<Cha
 }
 
 /// Returns whether a deploy mounts a volume that a user has created, but whose files no node has reported.
-pub(crate) fn may_await_files(state: &State, request: &pb::DeployStackRequest) -> bool {
+pub fn may_await_files(state: &State, request: &pb::DeployStackRequest) -> bool {
     let specs = request.spec.iter().flat_map(|it| &it.services).flat_map(|it| &it.spec);
     let mounts = specs.flat_map(|it| &it.task).flat_map(|it| &it.container).flat_map(|it| &it.mounts);
     mounts.filter(|it| it.kind() == pb::MountKind::Volume).any(|mount| {
@@ -114,7 +115,7 @@ pub(crate) fn may_await_files(state: &State, request: &pb::DeployStackRequest) -
 ///
 /// # Errors
 /// If all nodes have listed their volumes, and one of the volumes is in no list.
-pub(crate) fn check_external_volumes(state: &State, spec: &ServiceSpec) -> Result<(), ApiError> {
+pub fn check_external_volumes(state: &State, spec: &ServiceSpec) -> Result<(), ApiError> {
     let is_missing = |volume: &str| {
         state.nodes().next().is_some()
             && state

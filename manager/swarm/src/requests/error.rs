@@ -5,9 +5,9 @@ use skep_proto::convert::ConvertError;
 use skep_proto::model::{KeyId, KeyIdError, NodeId, NodeState, ObjectError, TokenError};
 
 use super::lookup::LookupError;
-use crate::caller::CallerError;
-use crate::group::QuorumLoss;
-use crate::store::ProposeError;
+use skep_manager_state::caller::CallerError;
+use skep_manager_state::group::QuorumLoss;
+use skep_manager_state::store::ProposeError;
 
 /// The reason why a call to the Control service failed.
 #[derive(Debug, thiserror::Error)]

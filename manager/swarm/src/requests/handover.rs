@@ -14,13 +14,16 @@ use skep_proto::model::{Moment, MovePhase, NodeId, NodeState, Service, Slot, Tas
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind, BackupJobPhase};
 
+use crate::data::DataBindings;
 use crate::data::stop_task;
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// A change that gives other data to some slots.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Handover<'a> {
+pub enum Handover<'a> {
+    /// The volumes come from another node.
     Move(&'a VolumeMove),
+    /// The volumes come from snapshots.
     Restore(&'a pb::BackupJob),
 }
 
@@ -51,7 +54,7 @@ fn recovery_of<'a>(state: &'a State, service: &Service) -> Option<&'a pb::Backup
 }
 
 /// Returns why a service cannot get other data now.
-pub(crate) fn recovery_refusal(state: &State, service: &Service) -> Option<String> {
+pub fn recovery_refusal(state: &State, service: &Service) -> Option<String> {
     let job = recovery_of(state, service)?;
     Some(format!(
         "its data is being recovered on node {}; wait, or run `skep volume snapshot restore --cancel {}`",
@@ -95,7 +98,8 @@ impl<'a> Handover<'a> {
         }
     }
 
-    pub(crate) fn subject(self) -> String {
+    /// Names the volumes, for a sentence.
+    pub fn subject(self) -> String {
         let names: Vec<&str> = match self {
             Self::Move(it) => it.volumes.iter().map(String::as_str).collect(),
             Self::Restore(job) => job.volumes.iter().map(|it| it.volume.as_str()).collect(),
@@ -130,7 +134,7 @@ impl<'a> Handover<'a> {
     }
 
     /// Returns whether the handover is under way, and only goes forward.
-    pub(crate) fn is_committed(self) -> bool {
+    pub fn is_committed(self) -> bool {
         matches!(self.stage(), HandoverStage::Committed(_))
     }
 
@@ -147,7 +151,7 @@ impl<'a> Handover<'a> {
     }
 
     /// Returns why a committed handover does not go forward, and what a user can do.
-    pub(crate) fn obstacle(self, state: &State) -> Option<String> {
+    pub fn obstacle(self, state: &State) -> Option<String> {
         let HandoverStage::Committed(reported) = self.stage() else { return None };
         let node = state.node(self.node())?;
         let host = &node.description.hostname;
@@ -159,7 +163,7 @@ impl<'a> Handover<'a> {
 
     /// Returns the changes that stop these tasks, and that store their slots for the verdict. Stops none
     /// while a daemon is away, because that would only take the traffic from the users.
-    pub(crate) fn stop(self, state: &State, users: &[&Task]) -> Vec<Change> {
+    pub fn stop(self, state: &State, users: &[&Task]) -> Vec<Change> {
         let live: Vec<&Task> = users.iter().copied().filter(|task| task.desired.is_live()).collect();
         let mut nodes = live.iter().filter_map(|task| task.node).chain([self.node()]);
         if live.is_empty() || nodes.any(|node| state.away_node(node).is_some()) {

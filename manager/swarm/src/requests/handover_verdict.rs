@@ -11,17 +11,20 @@ use skep_proto::pb::{self, HandoverState};
 use super::handover::{Handover, HandoverStage, slot_name};
 use crate::data::explain::name_of;
 use crate::requests::service_progress::slot_reason;
-use crate::store::{LeaderState, State};
+use skep_manager_state::store::{LeaderState, State};
 
 /// Time for which a service may restart, as a new one may. Its database may have moved with it.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(90);
 
 /// The state from which the leader judges handovers.
-#[derive(Clone, Copy)]
-pub(crate) struct HandoverJudge<'a> {
-    pub(crate) state: &'a State,
-    pub(crate) leader_state: &'a LeaderState,
-    pub(crate) now: Moment,
+#[derive(Clone, Debug, Copy)]
+pub struct HandoverJudge<'a> {
+    /// The stored state.
+    pub state: &'a State,
+    /// The reports that are only in the leader's memory.
+    pub leader_state: &'a LeaderState,
+    /// The time of the decision.
+    pub now: Moment,
 }
 
 /// What has become of a slot after a handover.
@@ -64,7 +67,7 @@ fn verdict(state: HandoverState, message: String) -> pb::HandoverVerdict {
 
 impl HandoverJudge<'_> {
     /// Returns the verdict at this moment. `services` are the names of the services that have got the data.
-    pub(crate) fn judge(self, handover: Handover<'_>, services: &[String]) -> pb::HandoverVerdict {
+    pub fn judge(self, handover: Handover<'_>, services: &[String]) -> pb::HandoverVerdict {
         let since = match handover.stage() {
             HandoverStage::Installed(since) => since,
             HandoverStage::Failed(error) => return verdict(HandoverState::Failed, self.failure(handover, error)),

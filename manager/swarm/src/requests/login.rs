@@ -6,8 +6,8 @@ use skep_proto::model::{ServiceId, ServiceSpec};
 use skep_proto::pb;
 
 use super::ApiError;
-use crate::limits::LOGIN_BYTES_MAX;
-use crate::store::Change;
+use skep_manager_state::limits::LOGIN_BYTES_MAX;
+use skep_manager_state::store::Change;
 
 /// Returns the change that stores the registry login for the service's image. Returns `None` if the
 /// login is missing or empty. The caller must add the returned change to the transaction after the

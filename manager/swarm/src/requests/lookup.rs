@@ -4,7 +4,7 @@
 use skep_proto::model::id::{ID_PREFIX_MIN, prefix_range, to_text};
 use skep_proto::model::{ApiToken, Node, NodeId, Object, ObjectId, ObjectKind, Service, ServiceId, Task};
 
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Maximum number of ids listed in the error for an ambiguous name. More ids would not help the
 /// user.
@@ -54,7 +54,10 @@ pub fn service<'a>(state: &'a State, word: &str) -> Result<&'a Service, LookupEr
 }
 
 /// Like [`service`], but as if only the services that meet a condition existed.
-pub(crate) fn service_among<'a>(
+///
+/// # Errors
+/// If no service matches, or several do.
+pub fn service_among<'a>(
     state: &'a State,
     word: &str,
     counts: impl Fn(&Service) -> bool,
@@ -95,7 +98,10 @@ pub fn object<'a>(state: &'a State, kind: ObjectKind, word: &str) -> Result<&'a 
 }
 
 /// Like [`object`], but as if only the objects that meet a condition existed.
-pub(crate) fn object_among<'a>(
+///
+/// # Errors
+/// If no object matches, or several do.
+pub fn object_among<'a>(
     state: &'a State,
     kind: ObjectKind,
     word: &str,
@@ -110,7 +116,10 @@ pub(crate) fn object_among<'a>(
 }
 
 /// Finds an API token.
-pub(crate) fn api_token<'a>(state: &'a State, word: &str) -> Result<&'a ApiToken, LookupError> {
+///
+/// # Errors
+/// If no token matches, or several do.
+pub fn api_token<'a>(state: &'a State, word: &str) -> Result<&'a ApiToken, LookupError> {
     let exact = word.parse().ok().and_then(|id| state.api_token(id));
     if let Some(found) = exact.or_else(|| state.api_tokens().find(|token| token.name.eq_ignore_ascii_case(word))) {
         return Ok(found);
@@ -128,11 +137,10 @@ pub fn task<'a>(state: &'a State, word: &str) -> Result<&'a Task, LookupError> {
 }
 
 /// Like [`task`], but as if only the tasks that meet a condition existed.
-pub(crate) fn task_among<'a>(
-    state: &'a State,
-    word: &str,
-    counts: impl Fn(&Task) -> bool,
-) -> Result<&'a Task, LookupError> {
+///
+/// # Errors
+/// If no task matches, or several do.
+pub fn task_among<'a>(state: &'a State, word: &str, counts: impl Fn(&Task) -> bool) -> Result<&'a Task, LookupError> {
     if let Some(found) = state.task_by_name(word).filter(|task| counts(task)) {
         return Ok(found);
     }

@@ -8,22 +8,22 @@
 //! [`service_progress`] and `handover_verdict` report how far a change has come. `handover` and
 //! `room` serve moves and restores. `login`, `owner` and `steps` serve stacks.
 
-pub(crate) mod confine;
+pub mod confine;
 pub mod data;
 pub mod error;
-pub(crate) mod handover;
+pub mod handover;
 mod handover_verdict;
-pub(crate) mod login;
+pub mod login;
 pub mod lookup;
 pub mod network;
 pub mod node_removal;
-pub(crate) mod owner;
+pub mod owner;
 pub mod rollout;
 mod room;
-pub(crate) mod service_progress;
+pub mod service_progress;
 pub mod single_writer;
 
-pub(crate) use error::ApiError;
-pub(crate) use handover::Handover;
-pub(crate) use handover_verdict::HandoverJudge;
-pub(crate) use room::{FreeDisks, check_room, check_slots};
+pub use error::ApiError;
+pub use handover::Handover;
+pub use handover_verdict::HandoverJudge;
+pub use room::{FreeDisks, check_room, check_slots};

@@ -11,7 +11,7 @@ use skep_proto::model::network::network_container;
 use skep_proto::model::{NetworkAttachment, ObjectId, ObjectKind, PortConfig, Protocol, PublishMode, ServiceSpec};
 
 use super::{ApiError, lookup};
-use crate::store::{Refusal, State, is_ready};
+use skep_manager_state::store::{Refusal, State, is_ready};
 
 /// Replaces the network names in a spec with network ids. Also checks the networks and ports.
 ///
@@ -23,7 +23,10 @@ pub fn resolve(state: &State, spec: &mut ServiceSpec) -> Result<(), ApiError> {
 
 /// Like [`resolve`], but calls `find` to get the id of each network. This lets a stack use networks
 /// that do not exist yet.
-pub(crate) fn resolve_with(
+///
+/// # Errors
+/// Like [`resolve`].
+pub fn resolve_with(
     state: &State,
     spec: &mut ServiceSpec,
     mut find: impl FnMut(&str) -> Result<ObjectId, ApiError>,
@@ -56,7 +59,7 @@ pub(crate) fn resolve_with(
 
 /// Lets a change of routes replace the tasks in two cases. The edge cannot reach tasks that were started
 /// only on internal networks. And tasks that all fail may do so because of the old route.
-pub(crate) fn renew_tasks_for_routes(state: &State, spec: &mut ServiceSpec) {
+pub fn renew_tasks_for_routes(state: &State, spec: &mut ServiceSpec) {
     let Some(live) = state.service_by_name(spec.name.as_str()).filter(|it| it.spec.routes != spec.routes) else {
         return;
     };
@@ -73,7 +76,7 @@ pub(crate) fn renew_tasks_for_routes(state: &State, spec: &mut ServiceSpec) {
 }
 
 /// Returns the port that caused an error, or `None` if the error is not about one port.
-pub(crate) fn refused_port(error: &(dyn Error + 'static)) -> Option<(Protocol, u16)> {
+pub fn refused_port(error: &(dyn Error + 'static)) -> Option<(Protocol, u16)> {
     match (error.downcast_ref::<ApiError>(), error.downcast_ref::<Refusal>()) {
         (Some(ApiError::Connection(ConnectionProblem::Port { port, protocol, .. })), _)
         | (_, Some(Refusal::PortTaken { port, protocol, .. })) => Some((*protocol, *port)),

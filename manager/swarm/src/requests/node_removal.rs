@@ -6,8 +6,9 @@ use skep_proto::pb;
 
 use super::error::ApiError;
 use super::single_writer::count_single_writers;
+use crate::data::DataIdentities;
 use crate::data::explain::bound_data;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Checks whether a node may be removed.
 ///

@@ -9,7 +9,7 @@ use skep_proto::model::{
 use skep_proto::pb;
 
 use super::ApiError;
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// The reason why a request is not possible in the current state of a service.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -62,7 +62,10 @@ pub fn rollback(service: &Service, to: Option<u64>) -> Result<Change, RolloutErr
 }
 
 /// Returns the change, unless it is a rollback to a version that has failed.
-pub(crate) fn unless_failed(service: &Service, change: Change) -> Result<Change, ApiError> {
+///
+/// # Errors
+/// For such a rollback.
+pub fn unless_failed(service: &Service, change: Change) -> Result<Change, ApiError> {
     let Change::RollbackService { to, .. } = change else { return Ok(change) };
     if !service.has_failed_version(to) {
         return Ok(change);
@@ -76,14 +79,14 @@ pub(crate) fn unless_failed(service: &Service, change: Change) -> Result<Change,
 }
 
 /// Returns whether two specs are equal, apart from the counter of `service update --force`.
-pub(crate) fn differs_only_by_force(live: &ServiceSpec, wanted: &ServiceSpec) -> bool {
+pub fn differs_only_by_force(live: &ServiceSpec, wanted: &ServiceSpec) -> bool {
     let mut wanted = wanted.clone();
     wanted.task.force_update = live.task.force_update;
     *live == wanted
 }
 
 /// Returns a warning if the rollback that a service has just got undoes only a restart.
-pub(crate) fn undone_restart(service: &Service) -> Option<String> {
+pub fn undone_restart(service: &Service) -> Option<String> {
     let is_same = |other: &ServiceSpec| differs_only_by_force(&service.spec, other);
     let undone = service.spec_version - 1;
     service.previous_spec.as_deref().filter(|spec| is_same(spec) && !service.has_failed_version(undone))?;
@@ -131,7 +134,7 @@ pub fn resume(service: &Service, now: Moment) -> Result<Change, RolloutError> {
 /// Scaling must not create a spec version here, because that would restart the failed update. The
 /// update would then stop another running task, and the new slots would get the spec that failed.
 #[must_use]
-pub(crate) fn scale_in_pause(service: &Service, if_version: u64, spec: &ServiceSpec) -> Option<Change> {
+pub fn scale_in_pause(service: &Service, if_version: u64, spec: &ServiceSpec) -> Option<Change> {
     let Mode::Replicated { replicas } = spec.mode else { return None };
     let status = service.update_status.as_ref()?;
     let applies = status.state == UpdateState::Paused

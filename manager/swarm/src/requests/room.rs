@@ -3,20 +3,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::fit::NodeFit;
 use skep_proto::model::{Node, NodeId, ServiceId, Slot, Task};
 use skep_proto::pb::BackupJobKind;
 
-use crate::store::{LeaderState, State};
+use skep_manager_state::store::{LeaderState, State};
 
 /// A node should keep this much space beside new data, and a tenth of its size.
 const DISK_RESERVE_BYTES: u64 = 256 << 20;
 
 /// The space that the nodes have reported, without the data that is on its way to them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct FreeDisks(pub(crate) BTreeMap<NodeId, u64>);
+pub struct FreeDisks(pub BTreeMap<NodeId, u64>);
 
 impl FreeDisks {
-    pub(crate) fn of(state: &State, leader_state: &LeaderState) -> Self {
+    /// Collects the free bytes that the nodes have reported.
+    pub fn of(state: &State, leader_state: &LeaderState) -> Self {
         let reported =
             state.nodes().filter_map(|node| Some((node.id, leader_state.load.disk(node.id)?.available_bytes)));
         let mut disks = Self(reported.collect());
@@ -30,12 +32,12 @@ impl FreeDisks {
     }
 
     /// Counts data that a node is about to get.
-    pub(crate) fn take(&mut self, node: NodeId, bytes: u64) {
+    pub fn take(&mut self, node: NodeId, bytes: u64) {
         self.0.entry(node).and_modify(|free| *free = free.saturating_sub(bytes));
     }
 
     /// Returns the space that a node lacks for data of this size. A node without a report lacks none.
-    pub(crate) fn shortage(&self, node: NodeId, bytes: u64) -> u64 {
+    pub fn shortage(&self, node: NodeId, bytes: u64) -> u64 {
         let needed = bytes.saturating_add(bytes / 10).saturating_add(DISK_RESERVE_BYTES);
         self.0.get(&node).map_or(0, |free| needed.saturating_sub(*free))
     }
@@ -46,7 +48,7 @@ impl FreeDisks {
 ///
 /// # Errors
 /// If a slot does not fit. The text is the reason.
-pub(crate) fn check_room(
+pub fn check_room(
     state: &State,
     target: &Node,
     tasks: &[&Task],
@@ -56,7 +58,10 @@ pub(crate) fn check_room(
 }
 
 /// Like [`check_room`], for slots.
-pub(crate) fn check_slots(
+///
+/// # Errors
+/// Like [`check_room`].
+pub fn check_slots(
     state: &State,
     target: &Node,
     slots: &BTreeSet<(ServiceId, Slot)>,

@@ -14,16 +14,18 @@ use skep_proto::model::{
 };
 use skep_proto::pb;
 
-pub(crate) use super::data::check_external_volumes;
+pub use super::data::check_external_volumes;
 pub use job::JobCount;
-pub(crate) use restarts::{follows_failure, watch_restarts};
+pub use restarts::{follows_failure, watch_restarts};
 pub use tally::{ServiceTally, tally_services};
 pub use warnings::service_warnings;
-pub(crate) use warnings::{affinity_warning, can_have_warnings, confinement_warning, spec_warnings};
+pub use warnings::{affinity_warning, can_have_warnings, confinement_warning, spec_warnings};
 
 use super::single_writer::wait_reason;
 use crate::data::warnings as data;
-use crate::store::{LeaderState, State};
+use crate::fit::NodeFit;
+use crate::waits::TaskWaits;
+use skep_manager_state::store::{LeaderState, State};
 
 /// Maximum number of slots that are listed in a progress report. Most terminals cannot show more
 /// lines. The totals in the report include all slots.
@@ -48,7 +50,7 @@ struct ServiceProgressBuilder<'a> {
 /// Returns the task counts for `skep service ls`. They include tasks of older spec versions,
 /// because these tasks still run during an update.
 #[must_use]
-pub(crate) fn count_tasks(state: &State, service: &Service) -> TaskCount {
+pub fn count_tasks(state: &State, service: &Service) -> TaskCount {
     let running = state.slots(service.id).filter(|(_, tasks)| tasks.iter().any(|it| is_running(state, it))).count();
     TaskCount { desired: desired(state, service), running: to_u32(running) }
 }
@@ -296,7 +298,8 @@ fn is_on_lost_node(state: &State, task: &Task) -> bool {
     task.node.is_some_and(down)
 }
 
-pub(crate) fn to_u32(count: usize) -> u32 {
+/// Converts a count for a reply.
+pub fn to_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 

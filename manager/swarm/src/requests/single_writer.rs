@@ -1,14 +1,15 @@
 //! Rules for services with single-writer tasks. Two tasks of such a service must never run at the
 //! same time in one slot.
 
+use crate::data::SharedDatabases;
 use skep_proto::model::{DesiredState, NodeId, NodeState, Task};
 
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Returns a message if a task is ready to start but must wait for an older task in its slot. The
 /// task waits if the older task's node is down, because the older task may still run there.
 #[must_use]
-pub(crate) fn wait_reason(state: &State, task: &Task) -> Option<String> {
+pub fn wait_reason(state: &State, task: &Task) -> Option<String> {
     if task.desired != DesiredState::Ready {
         return None;
     }
@@ -59,7 +60,7 @@ mod tests {
         );
         let mut next = pending(9, service, Slot::Replica(1));
         next.desired = DesiredState::Ready;
-        world.apply(vec![crate::store::Change::CreateTask(Box::new(next.clone()))]);
+        world.apply(vec![skep_manager_state::store::Change::CreateTask(Box::new(next.clone()))]);
         assert_eq!(wait_reason(&world.state, &next), None, "the old node is up and will report the end of its task");
         world.set_node_state(1, NodeState::Down);
         assert!(wait_reason(&world.state, &next).is_some_and(|text| text.contains("node n1, which is down")));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use skep_proto::model::network::overlays;
 use skep_proto::model::{ObjectId, Revision};
 
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// The number of tasks that one pass has placed on each network.
 #[derive(Debug, Default)]

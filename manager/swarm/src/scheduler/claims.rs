@@ -10,7 +10,7 @@ use std::time::Duration;
 use skep_proto::model::Moment;
 
 use crate::data::record::{DueClaims, due_claims};
-use crate::store::{Change, ClaimKey, State};
+use skep_manager_state::store::{Change, ClaimKey, State};
 
 /// With fewer uses of data, a search takes less than a millisecond, and needs no pause.
 const PAUSE_FROM_USES: usize = 100;

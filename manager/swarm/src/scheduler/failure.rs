@@ -8,7 +8,7 @@ use std::time::Duration;
 use skep_proto::model::{Moment, NodeId, ServiceId, Task};
 
 use super::node_set::NodeSet;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Time after which the weight of a failure is halved. One minute is longer than most restart
 /// delays, so the replacement of a failed task goes to another node. One minute is also short

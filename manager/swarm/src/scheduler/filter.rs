@@ -7,9 +7,10 @@ use skep_proto::model::{Constraint, GenericResource, Node, Placement, Revision, 
 
 use super::node_set::{NodeSet, Resource, demand};
 use crate::data::{DataNeeds, DataView};
-use crate::feature::{NEWEST, OLDEST};
+use crate::fit::NodeFit;
 use crate::fit::ResolvedAffinity;
-use crate::store::State;
+use skep_manager_state::feature::{NEWEST, OLDEST};
+use skep_manager_state::store::State;
 
 /// The requirements that a node must meet to run a task of a group.
 #[derive(Debug)]

@@ -11,7 +11,7 @@ use skep_proto::model::{Constraint, GenericResource, Node, NodeClass, NodeId, Pr
 use super::filter::TaskRequirements;
 use crate::fit::ResolvedAffinity;
 use crate::siblings::siblings;
-use crate::store::{NodeCapacity, NodeUsage, State};
+use skep_manager_state::store::{NodeCapacity, NodeUsage, State};
 
 /// Maximum number of node classes that a pass remembers. A node of any other class represents
 /// itself. The limit keeps a pass fast in a cluster where each node has a unique label.

@@ -8,7 +8,7 @@ use skep_proto::model::{Moment, NodeId, Seed};
 
 use super::claims::ClaimSearch;
 use super::plan::{PassFacts, SchedulePlan, plan_with};
-use crate::store::{Change, ChangedObjects, PlacementWait, State, Transaction, WaitingGroup};
+use skep_manager_state::store::{Change, ChangedObjects, PlacementWait, State, Transaction, WaitingGroup};
 
 /// Maximum time between two passes, even if nothing changes. If the notification about a change is
 /// lost, tasks wait at most this long.

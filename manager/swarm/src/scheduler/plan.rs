@@ -3,6 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::data::DataBindings;
+use crate::data::DataWriters;
+use crate::data::FirstWrites;
+use crate::data::NeededData;
+use crate::data::Predecessors;
 use crate::platform::{NoPlatform, PlatformRules};
 use skep_proto::model::{Moment, NodeId, Revision, Seed, Service, ServiceId, Slot, Task};
 
@@ -18,7 +23,7 @@ use super::volumes::{
     waits_for_removed_service,
 };
 use crate::data::{DataView, is_tied_to_data};
-use crate::store::{Change, ClaimKey, PlacementWait, State, TaskPlacement, Transaction, WaitingGroup};
+use skep_manager_state::store::{Change, ClaimKey, PlacementWait, State, TaskPlacement, Transaction, WaitingGroup};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
 /// applying it blocks readers of the state for a few milliseconds. The next pass follows

@@ -18,7 +18,7 @@ use skep_proto::model::{Mode, Service, ServiceId, Slot, Task, TaskId, TaskState}
 
 use super::filter::TaskRequirements;
 use super::node_set::{NodeSet, Resource, demand};
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
 
 /// Maximum number of tasks that are stopped in one pass. Stopping these tasks triggers the next
 /// pass, which continues the work.

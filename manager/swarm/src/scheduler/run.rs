@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::pass::{RETRY_AFTER, SchedulePass, Scheduler};
-use crate::store::{ProposeError, Store, Topics};
-use crate::sys::{PlanningClock, StepTimer, seed};
+use skep_manager_state::store::{ProposeError, Store, Topics};
+use skep_manager_state::sys::{PlanningClock, StepTimer, seed};
 
 /// The kinds of changes that wake the loop.
 pub const TOPICS: Topics = Topics { scheduling: true, nodes: true, ..Topics::NONE };
@@ -85,7 +85,8 @@ mod tests {
     use super::run;
     use crate::fixture::run::{RunningLoop, SERVICE};
     use crate::fixture::{nodes, pending, replicated};
-    use crate::store::Change;
+    use crate::waits::TaskWaits;
+    use skep_manager_state::store::Change;
 
     #[tokio::test]
     async fn scheduler_loop_assigns_waiting_tasks_to_new_nodes() {
@@ -93,7 +94,7 @@ mod tests {
         let tasks = (1..=5).map(|slot| pending(u128::from(slot), SERVICE, Slot::Replica(slot)));
         running.propose(tasks.map(|task| Change::CreateTask(Box::new(task))).collect()).await;
         let first = pending(1, SERVICE, Slot::Replica(1));
-        let is_explained = |store: &crate::store::Store| {
+        let is_explained = |store: &skep_manager_state::store::Store| {
             let state = store.read();
             store.leader_state().waiting(&state, &first).is_some()
         };

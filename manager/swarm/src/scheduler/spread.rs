@@ -4,7 +4,7 @@
 //! The scheduler prefers nodes by these criteria, in order of importance:
 //! 1. the lowest penalty for recent failures of this spec version,
 //! 2. the fewest violated soft constraints and soft affinities,
-//! 3. the fewest tasks of this service and of its siblings (`policy/siblings.rs`), without those that are being replaced,
+//! 3. the fewest tasks of this service and of its siblings (`siblings.rs`), without those that are being replaced,
 //! 4. an existing copy of a volume or path that the task mounts,
 //! 5. the smallest reserved share of CPU or memory, if the task reserves one of them,
 //! 6. the fewest tasks of all services.

@@ -8,7 +8,7 @@ use skep_proto::model::{DesiredState, Moment, NodeId, Revision, Service, Slot, T
 
 use crate::data::DataView;
 use crate::data::image_volumes::has_image_volume_of;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Maximum time for which a task waits until the nodes have reported on its host paths. A node
 /// answers within a second, unless its daemon is away. The task then goes to the nodes that are known.

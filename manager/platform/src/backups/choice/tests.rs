@@ -1,5 +1,6 @@
 //! Tests which moment a restore takes, and what it says about it.
 
+use skep_manager_swarm::data::DataIdentities;
 use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Mode, Node, NodeState, Slot, TaskState};
@@ -8,9 +9,9 @@ use skep_proto::pb::backup_record::Record;
 use super::*;
 use crate::backups::restore::RestoreDraft;
 use crate::backups::schedule;
-use crate::backups::tests::add_database;
 use crate::fixture::{World, node_id};
-use crate::store::{Change, DataClaim};
+use crate::fixture_database::add_database;
+use skep_manager_state::store::{Change, DataClaim};
 
 /// The records of two volumes of one task, `a` and `b`.
 const NAMES: [&str; 2] = ["db-0000000000000001", "db2-0000000000000002"];
@@ -52,7 +53,7 @@ fn plan(world: &mut World, listed: &str, request: &pb::RestoreSnapshotRequest) -
     let mut found = listing(listed);
     narrow(&world.state, &request.snapshot.clone().unwrap_or_default(), &mut found);
     let seed = world.seed();
-    let disks = &crate::requests::FreeDisks::default();
+    let disks = &skep_manager_swarm::requests::FreeDisks::default();
     let draft = RestoreDraft { state: &world.state, request, found: &found, now: world.now, disks, planned: &[] };
     draft.plan(&[NAMES[0].to_owned()], seed).map_err(|error| error.to_string())
 }

@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::reads::sort;
 use super::{BackupService, RpcResult, target_access, write};
+use crate::backups::BackupAccess;
 use crate::backups::choice::{self, is_visible, short_id};
 use crate::backups::coverage::{covered, is_left_over, uncovered_records, uncovered_warning, update_records, want};
 use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
@@ -22,9 +23,9 @@ use crate::backups::removal::removal_jobs;
 use crate::backups::steps::{RestoreFacts, cancel_restores, plan_restore};
 use crate::backups::{SnapshotError, automatic, holders, lost_copies, retry, safety, schedule, sources, targets};
 use crate::guard::UserCall;
-use crate::requests::{FreeDisks, Handover, HandoverJudge};
-use crate::store::{CallStore, Exemption, Store};
-use crate::sys;
+use skep_manager_state::store::{CallStore, Exemption, Store};
+use skep_manager_state::sys;
+use skep_manager_swarm::requests::{FreeDisks, Handover, HandoverJudge};
 
 /// Interval at which a waiting call reads the state.
 const POLL_EVERY: Duration = Duration::from_millis(200);

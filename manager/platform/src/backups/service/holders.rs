@@ -11,15 +11,15 @@ use tonic::{Request, Response, Status};
 use super::{RpcResult, write};
 use crate::answers::transfer_address;
 use crate::backups::{SnapshotError, holders};
-use crate::net::NodeLinks;
-use crate::store::{State, Store};
+use skep_manager_state::net::NodeLinks;
+use skep_manager_state::store::{State, Store};
 
 /// A request fails if the holder has not taken it after this time. The client repeats it.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The gRPC service `BackupHolders`.
 #[derive(Debug)]
-pub(crate) struct HolderService(pub Store, pub NodeLinks);
+pub struct HolderService(pub Store, pub NodeLinks);
 
 fn order(state: &State, client: NodeId, request: pb::HolderRequest) -> Result<(NodeId, pb::HolderOrder), Status> {
     let refused = |reason: &str| Status::failed_precondition(reason);

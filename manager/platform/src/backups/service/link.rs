@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use easy_ext::ext;
 use futures_util::stream::BoxStream;
 use parking_lot::Mutex;
 use skep_proto::model::NodeState;
@@ -13,7 +14,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::client::PlatformMemory;
-use crate::store::{State, StoreView};
+use skep_manager_state::store::{State, StoreView};
 
 /// A job fails if its node does not report for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -51,7 +52,7 @@ pub trait TargetAccess: Debug + Send + Sync {
 
 /// The data about backups that is not stored.
 #[derive(Debug, Default)]
-pub(crate) struct BackupLink {
+pub struct BackupLink {
     pub(crate) access: Mutex<Option<Arc<dyn TargetAccess>>>,
     /// Held from the check of a restore to its proposal, so that two cannot both pass.
     pub(crate) restoring: tokio::sync::Mutex<()>,
@@ -91,13 +92,16 @@ impl BackupLink {
     }
 }
 
-impl StoreView {
+/// The way from a store to the memory about backups.
+#[ext(BackupAccess)]
+pub impl StoreView {
     /// Gives this manager its way to the backup targets.
-    pub fn set_target_access(&self, access: Arc<dyn TargetAccess>) {
+    fn set_target_access(&self, access: Arc<dyn TargetAccess>) {
         *self.backup_link().access.lock() = Some(access);
     }
 
-    pub(crate) fn backup_link(&self) -> &BackupLink {
+    /// Returns what this manager knows about the targets, outside the state.
+    fn backup_link(&self) -> &BackupLink {
         &PlatformMemory::of(self).backups
     }
 }

@@ -14,19 +14,20 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
-pub(crate) use self::holders::HolderService;
-pub(crate) use self::nodes::BackupAgentService;
-pub(crate) use self::removal::snapshot_before_removal;
+pub use self::holders::HolderService;
+pub use self::nodes::BackupAgentService;
+pub use self::removal::snapshot_before_removal;
 use super::SnapshotError;
 use super::TargetAccess;
-use crate::net::NodeLinks;
-use crate::store::{Change, State, Store, StoreView};
+use crate::backups::BackupAccess;
+use skep_manager_state::net::NodeLinks;
+use skep_manager_state::store::{Change, State, Store, StoreView};
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The gRPC service `Backups`.
 #[derive(Clone, Debug)]
-pub(crate) struct BackupService {
+pub struct BackupService {
     store: StoreView,
     stop: CancellationToken,
     /// Only the instance that answers users calls nodes.
@@ -37,12 +38,12 @@ pub(crate) struct BackupService {
 
 impl BackupService {
     /// Creates the service. Its streams end when `stop` is cancelled.
-    pub(crate) fn new(store: StoreView, stop: CancellationToken) -> Self {
+    pub fn new(store: StoreView, stop: CancellationToken) -> Self {
         Self { store, stop, links: None, claiming: Arc::default() }
     }
 
     /// Lets the service call nodes.
-    pub(crate) fn with_links(self, links: NodeLinks) -> Self {
+    pub fn with_links(self, links: NodeLinks) -> Self {
         Self { links: Some(links), ..self }
     }
 }

@@ -5,18 +5,20 @@ use skep_proto::pb::{self, TargetMethod};
 use tonic::{Request, Response, Status};
 
 use super::{RpcResult, snapshot_before_removal, target_access, write};
+use crate::backups::BackupAccess;
 use crate::backups::{SnapshotError, after_report, may_use, own_storage, safety, targets};
-use crate::store::Store;
-use crate::sys;
+use skep_manager_state::store::Store;
+use skep_manager_state::sys;
 
 /// The gRPC service `BackupAgent`.
 #[derive(Debug)]
-pub(crate) struct BackupAgentService {
+pub struct BackupAgentService {
     store: Store,
 }
 
 impl BackupAgentService {
-    pub(crate) fn new(store: Store) -> Self {
+    /// Creates the service of a manager.
+    pub fn new(store: Store) -> Self {
         Self { store }
     }
 

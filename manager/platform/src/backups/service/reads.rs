@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::{BackupService, target_access, write};
 use crate::backups::{damage, sources};
-use crate::store::Exemption;
+use skep_manager_state::store::Exemption;
 
 /// When the answers of some targets are enough, the others still get this long. Then they count as silent.
 const STRAGGLER_TIME: Duration = Duration::from_secs(3);

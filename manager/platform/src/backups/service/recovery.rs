@@ -7,12 +7,13 @@ use tonic::Status;
 
 use super::calls::start;
 use super::{BackupService, write};
+use crate::backups::BackupAccess;
 use crate::backups::recovery::{EmptySlot, LostNode, RecoveryDraft, RecoveryPlan};
 use crate::backups::{LostData, RecoveryStep, RecoveryWatch, RestoreFacts, choice};
 use crate::guard::leader_note;
-use crate::requests::FreeDisks;
-use crate::store::{CallStore, State, Store};
-use crate::sys;
+use skep_manager_state::store::{CallStore, State, Store};
+use skep_manager_state::sys;
+use skep_manager_swarm::requests::FreeDisks;
 
 /// Time between two looks at the lost nodes.
 const ROUND_PERIOD: Duration = Duration::from_millis(500);

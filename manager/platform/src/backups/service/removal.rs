@@ -6,9 +6,10 @@ use skep_proto::model::NodeId;
 use skep_proto::pb;
 use tokio::time::sleep;
 
+use crate::backups::BackupAccess;
 use crate::backups::{SnapshotError, safety};
-use crate::store::{Exemption, StoreView};
-use crate::sys;
+use skep_manager_state::store::{Exemption, StoreView};
+use skep_manager_state::sys;
 
 /// Interval at which the call reads the state of the job.
 const POLL_EVERY: Duration = Duration::from_millis(100);
@@ -18,7 +19,7 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// If this manager is no longer the leader.
-pub(crate) async fn snapshot_before_removal(
+pub async fn snapshot_before_removal(
     store: &StoreView,
     node: NodeId,
     found: &pb::FoundVolume,

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use skep_manager_swarm::data::DataIdentities;
 use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::{Node, NodeId};
 use skep_proto::pb;
@@ -13,9 +14,9 @@ use tokio::time::{Instant, sleep};
 
 use super::BackupService;
 use crate::backups::choice;
-use crate::data::mark_on;
-use crate::net::NodeLinks;
-use crate::store::State;
+use skep_manager_state::net::NodeLinks;
+use skep_manager_state::store::State;
+use skep_manager_swarm::data::mark_on;
 
 /// After this time, the request goes on with the last report of a node.
 const REPORT_TIME_MAX: Duration = Duration::from_secs(10);

@@ -9,11 +9,11 @@ use super::{HOUR, NAMES, database, finish, lead, report_volume, restore};
 use crate::backups::jobs;
 use crate::backups::removal::cancellation;
 use crate::fixture::{World, node_id};
-use crate::requests::service_progress::placement_reason;
-use crate::scheduler::SchedulePlan;
-use crate::store::LeaderState;
 use crate::volumes::{Handover, HandoverJudge};
-use crate::{orchestrator, scheduler};
+use skep_manager_state::store::LeaderState;
+use skep_manager_swarm::requests::service_progress::placement_reason;
+use skep_manager_swarm::scheduler::SchedulePlan;
+use skep_manager_swarm::{orchestrator, scheduler};
 
 const OLD: [u64; 2] = [1, 2];
 const NEW: [u64; 2] = [11, 12];

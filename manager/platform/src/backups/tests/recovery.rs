@@ -4,7 +4,7 @@ use super::undo::save;
 use super::*;
 use crate::backups::recovery::{LostNode, RecoveryDraft};
 use crate::backups::{choice, lost_copies};
-use crate::requests::FreeDisks;
+use skep_manager_swarm::requests::FreeDisks;
 
 const GIB: u64 = 1 << 30;
 

@@ -23,7 +23,7 @@ use skep_proto::pb::{BackupFailure, BackupJobPhase as Phase};
 use super::*;
 use crate::backups::{RecoveryWatch, RestoreFacts, automatic, cancel_restores, plan_restore};
 use crate::fixture::run::script::check_script;
-use crate::store::TaskPlacement;
+use skep_manager_state::store::TaskPlacement;
 
 const NODES: u32 = 3;
 

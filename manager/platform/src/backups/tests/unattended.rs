@@ -1,5 +1,6 @@
 //! Tests when the leader recovers a stack without a user.
 
+use skep_manager_swarm::data::GivenUpCopies;
 use skep_proto::model::stack::{NAMESPACE_LABEL, RECOVER_LABEL};
 use skep_proto::model::{Availability, DownCause, Moment, OnDisconnect, Seed, TaskId};
 
@@ -9,7 +10,7 @@ use crate::backups::recovery::{LostNode, RecoveryDraft};
 use crate::backups::recovery_notes;
 use crate::backups::removal::cancellation;
 use crate::backups::unattended::{Decision, Hold, lost_stacks};
-use crate::requests::FreeDisks;
+use skep_manager_swarm::requests::FreeDisks;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const AFTER: Duration = Duration::from_secs(300);
@@ -164,7 +165,7 @@ fn no_restore_of_a_stack_installs_before_all_copies_are_whole() {
     );
     let request =
         pb::RebindDataRequest { r#ref: "db".into(), choice: pb::DataChoice::StartEmpty.into(), ..Default::default() };
-    let refusal = crate::requests::data::rebind(&shop.world.state, &request).unwrap_err();
+    let refusal = skep_manager_swarm::requests::data::rebind(&shop.world.state, &request).unwrap_err();
     assert!(refusal.to_string().contains("is being recovered"), "{refusal}");
     finish(&mut shop.world, pb::BackupJob { error: "a pack is damaged".into(), ..second });
     assert_eq!(Vec::from_iter(shop.restores().into_iter().map(|it| it.error)), ["a pack is damaged"; 2]);

@@ -7,7 +7,7 @@ use skep_proto::pb::{BackupJobPhase as Phase, SnapshotCause as Cause};
 
 use super::*;
 use crate::backups::{KeepPlan, before_jobs_of, plan_notices, safety, shortening_notices};
-use crate::{orchestrator, scheduler};
+use skep_manager_swarm::{orchestrator, scheduler};
 
 const LONG: &str = "last:10,daily:90,yearly:5";
 

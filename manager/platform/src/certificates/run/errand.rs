@@ -19,9 +19,10 @@ use crate::certificates::attempts::{self, NameCheck};
 use crate::certificates::error::OrderFailure;
 use crate::certificates::schedule::{self, Errand};
 use crate::certificates::settings::AcmeChoice;
-use crate::store::certificates::CertificateTable;
-use crate::store::{ProposeError, Store};
-use crate::sys::PlanningClock;
+use crate::client::WebAccess;
+use skep_manager_state::store::certificates::CertificateTable;
+use skep_manager_state::store::{ProposeError, Store};
+use skep_manager_state::sys::PlanningClock;
 
 /// After this time, an exchange with the CA counts as failed. The next try continues its order.
 const EXCHANGE_TIME_MAX: Duration = Duration::from_secs(300);

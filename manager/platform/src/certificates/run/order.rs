@@ -20,6 +20,7 @@ use super::errand::HostErrand;
 use super::transport::{AcmeTransport, problem_text};
 use super::wait_for_edges;
 use crate::certificates::error::OrderFailure;
+use crate::client::WebAccess;
 use crate::site_certificate;
 
 /// The polls of an order. They follow the CA's `Retry-After`.

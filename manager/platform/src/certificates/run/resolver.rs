@@ -11,7 +11,9 @@ use tokio::time::timeout;
 
 use crate::certificates::attempts::NameCheck;
 use crate::certificates::delegation::{self, ZoneAnswer};
-use crate::store::Store;
+use crate::client::WebAccess;
+use crate::routes::EdgeAccess;
+use skep_manager_state::store::Store;
 
 /// A lookup that takes longer has failed.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);

@@ -14,7 +14,7 @@ use skep_proto::model::Moment;
 use skep_proto::model::text::shorten;
 
 use crate::certificates::error::OrderFailure;
-use crate::sys;
+use skep_manager_state::sys;
 
 /// The pause after a 429 without a time.
 const WAIT_DEFAULT: Duration = Duration::from_secs(3600);

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use skep_common::web::{WebClient, WebFuture, WebOptions};
 use skep_proto::model::Moment;
 
-use crate::store::Store;
-use crate::sys::PlanningClock;
+use skep_manager_state::store::Store;
+use skep_manager_state::sys::PlanningClock;
 
 /// The place to which names point. Names that begin with `dead` always point elsewhere.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -16,10 +16,11 @@ use super::fake_ca::{FakeCa, FakeCaState, Pointing};
 use crate::certificates::records::RecordPlanner;
 use crate::certificates::run::run_with;
 use crate::certificates::{attempts, settings};
+use crate::client::WebAccess;
 use crate::fixture::run::trial::Trial;
 use crate::fixture::{World, replicated};
-use crate::store::{Change, State, Store, Transaction, testing};
-use crate::sys::PlanningClock;
+use skep_manager_state::store::{Change, State, Store, Transaction, testing};
+use skep_manager_state::sys::PlanningClock;
 
 const SHOP: &str = "shop.example.com";
 pub(super) const DIRECTORY: &str = "https://ca.test/directory";
@@ -314,7 +315,7 @@ async fn other_directory_replaces_the_certificate_without_a_gap() {
 #[tokio::test(start_paused = true)]
 async fn snapshot_has_the_account_and_the_certificates() {
     let shop = Shop::certified(FakeCaState::default()).await;
-    let mut builder = crate::store::StateBuilder::default();
+    let mut builder = skep_manager_state::store::StateBuilder::default();
     for chunk in shop.store.snapshot() {
         // The service of the fixture has no image, so it cannot be read back.
         builder.add(pb::SnapshotChunk { services: Vec::new(), ..chunk.unwrap() }).unwrap();

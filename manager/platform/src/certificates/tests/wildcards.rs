@@ -14,7 +14,7 @@ use crate::certificates::records::RecordPlanner;
 use crate::certificates::schedule::next_call;
 use crate::certificates::settings::AcmeChoice;
 use crate::fixture::{World, port, replicated};
-use crate::store::Change;
+use skep_manager_state::store::Change;
 
 const WILDCARD: &str = "*.a.example";
 const DAY: Duration = Duration::from_secs(24 * 3600);

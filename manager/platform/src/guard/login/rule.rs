@@ -13,7 +13,7 @@ use skep_proto::model::{ApiToken, Moment, RootDigest};
 use skep_proto::pb;
 
 use super::LoginError;
-use crate::store::State;
+use skep_manager_state::store::State;
 
 const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 

@@ -11,8 +11,8 @@ use skep_proto::pb;
 
 use super::*;
 use crate::fixture::World;
-use crate::limits::USER_LOGINS_MAX;
-use crate::store::{Change, ChangedObjects, Refusal, State, StateBuilder, Store, Transaction};
+use skep_manager_state::limits::USER_LOGINS_MAX;
+use skep_manager_state::store::{Change, ChangedObjects, Refusal, State, StateBuilder, Store, Transaction};
 
 const ISSUER: &str = "https://id.test/realm";
 const NOW: Moment = Moment(1_000_000_000);

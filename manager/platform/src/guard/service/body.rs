@@ -15,7 +15,7 @@ use super::calls::UserCall;
 use super::tokens::until_refused;
 use crate::guard::GuardError;
 use crate::guard::scope::Filter;
-use crate::limits::REQUEST_BYTES_MAX;
+use skep_manager_state::limits::REQUEST_BYTES_MAX;
 
 /// Each message follows a compression flag and its length.
 pub(super) const PREFIX_LEN: usize = 5;

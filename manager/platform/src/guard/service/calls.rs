@@ -19,7 +19,6 @@ use tonic::{Code, Status};
 use super::body::{BodySide, GuardedBody};
 use super::issuers::Issuers;
 use super::named_object;
-use crate::caller::{ApiUser, Caller, ForwardedBy, PeerAddress, has_limited_rights};
 use crate::guard::backlog::{AuditBacklog, bounded};
 use crate::guard::describe::{describe, hostname, records};
 use crate::guard::identity::{ANONYMOUS, Actor};
@@ -27,9 +26,10 @@ use crate::guard::rules::{self, Right};
 use crate::guard::scope::{Filter, Scope};
 use crate::guard::site_secrets;
 use crate::guard::{GuardError, changes, names, short_ids};
-use crate::limits::TOKEN_STREAMS_MAX;
-use crate::store::{Change, ProposeError, Reviewer, State, Store, StoreView, Transaction};
-use crate::sys;
+use skep_manager_state::caller::{ApiUser, Caller, ForwardedBy, PeerAddress, has_limited_rights};
+use skep_manager_state::limits::TOKEN_STREAMS_MAX;
+use skep_manager_state::store::{Change, ProposeError, Reviewer, State, Store, StoreView, Transaction};
+use skep_manager_state::sys;
 
 /// Minimum time between two writes of the backlog.
 const WRITE_PERIOD: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
 /// Stands in front of the services of a manager.
 #[derive(Clone, Debug)]
-pub(crate) struct Guard {
+pub struct Guard {
     pub(super) store: StoreView,
     own: NodeId,
     /// Lock it after the state.
@@ -49,7 +49,7 @@ pub(crate) struct Guard {
 }
 
 /// One call of a user.
-pub(crate) struct UserCall {
+pub struct UserCall {
     pub(super) guard: Guard,
     pub(super) actor: Actor,
     right: Option<Right>,
@@ -58,14 +58,22 @@ pub(crate) struct UserCall {
     pub(super) peer: String,
 }
 
+/// Omits the caller.
+impl std::fmt::Debug for UserCall {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("UserCall").finish_non_exhaustive()
+    }
+}
+
 impl Guard {
-    pub(crate) fn new(store: StoreView, own: NodeId) -> Self {
+    /// Creates the guard of the manager with the id `own`.
+    pub fn new(store: StoreView, own: NodeId) -> Self {
         let issuers = Arc::new(Issuers::new(store.clone()));
         Self { store, own, backlog: Arc::default(), streams: Arc::default(), issuers }
     }
 
     /// Refuses a call, or passes it to `serve` with the rights of its user.
-    pub(crate) fn call(
+    pub fn call(
         &self,
         mut request: Request<Body>,
         serve: impl FnOnce(Request<Body>) -> ResponseFuture,
@@ -157,7 +165,7 @@ impl Guard {
     }
 
     /// Writes the backlog whenever it is due, until `stop` is cancelled.
-    pub(crate) async fn run(self, store: Store, stop: CancellationToken) {
+    pub async fn run(self, store: Store, stop: CancellationToken) {
         let writing = async {
             loop {
                 tokio::time::sleep(WRITE_PERIOD).await;
@@ -258,7 +266,7 @@ impl Reviewer for UserCall {
             ProposeError::Forbidden(error.to_string())
         })?;
         let problem = site_secrets::problem(state, changes, sys::now()).filter(|_| !restores);
-        problem.map_or(Ok(()), |problem| Err(crate::store::Refusal::Route(problem.message).into()))
+        problem.map_or(Ok(()), |problem| Err(skep_manager_state::store::Refusal::Route(problem.message).into()))
     }
 
     fn author(&self) -> String {

@@ -15,8 +15,9 @@ use skep_common::web::WebOptions;
 use skep_proto::pb;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::client::WebAccess;
 use crate::guard::login::{Identity, IssuerKeys, LoginError, SignedToken, discovery_url, encode};
-use crate::store::StoreView;
+use skep_manager_state::store::StoreView;
 
 /// A request fails if it has no whole answer after this time.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(10);

@@ -13,8 +13,8 @@ use super::rights::{change_tokens, root_digest};
 use crate::guard::backlog::bounded;
 use crate::guard::identity::{ANONYMOUS, valid_token};
 use crate::guard::login::{self, Expected, Identity, LoginError};
-use crate::store::{CallStore, Change, Exemption};
-use crate::sys;
+use skep_manager_state::store::{CallStore, Change, Exemption};
+use skep_manager_state::sys;
 
 /// Maximum size of a code with its verifier and its URL in bytes. A larger one is not sent to the issuer.
 const CODE_BYTES_MAX: usize = 16 << 10;

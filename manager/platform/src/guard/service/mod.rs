@@ -12,6 +12,6 @@ mod rights;
 mod subject;
 mod tokens;
 
-pub(crate) use calls::{Guard, UserCall};
+pub use calls::{Guard, UserCall};
 pub use subject::named_object;
 pub use tokens::ApiTokens;

@@ -9,9 +9,9 @@ use tonic::{Request, Status};
 
 use super::UserCall;
 use crate::guard::backlog::bounded;
-use crate::requests::ApiError;
-use crate::store::{Change, Exemption, State, Transaction};
-use crate::sys;
+use skep_manager_state::store::{Change, Exemption, State, Transaction};
+use skep_manager_state::sys;
+use skep_manager_swarm::requests::ApiError;
 
 impl UserCall {
     /// Returns the call that a request belongs to. Its RPC must have a rule.

@@ -18,9 +18,9 @@ use crate::guard::backlog::is_selected;
 use crate::guard::describe::hostname;
 use crate::guard::identity::Actor;
 use crate::guard::login;
-use crate::requests::{ApiError, lookup};
-use crate::store::{Change, State, Store, Transaction};
-use crate::sys;
+use skep_manager_state::store::{Change, State, Store, Transaction};
+use skep_manager_state::sys;
+use skep_manager_swarm::requests::{ApiError, lookup};
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
@@ -176,8 +176,12 @@ impl AuditIntake for Guard {
         let id = self.store.calling_node(&request)?;
         let (node, now) = (hostname(&self.store.read(), id), sys::now());
         let is_local = |it: &AuditRecord| matches!(it.kind(), AuditKind::Refusal | AuditKind::Exec | AuditKind::Local);
-        for record in
-            request.into_inner().records.into_iter().filter(is_local).take(crate::limits::AUDIT_REPORT_RECORDS_MAX)
+        for record in request
+            .into_inner()
+            .records
+            .into_iter()
+            .filter(is_local)
+            .take(skep_manager_state::limits::AUDIT_REPORT_RECORDS_MAX)
         {
             self.backlog.lock().add(AuditRecord { at: record.at.min(now.0), node: node.clone(), ..record }, now);
         }

@@ -15,7 +15,7 @@ use skep_proto::pb;
 use tonic::body::Body;
 
 use super::body::PREFIX_LEN;
-use crate::limits::REQUEST_BYTES_MAX;
+use skep_manager_state::limits::REQUEST_BYTES_MAX;
 
 /// Maximum time for which a refusal waits for the request. Its record then names no object.
 const READ_TIME_MAX: Duration = Duration::from_secs(2);

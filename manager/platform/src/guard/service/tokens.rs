@@ -3,22 +3,29 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_manager_swarm::forward::LocalCalls;
 use skep_proto::model::{ApiToken, ApiTokenId, BearerToken};
 use tonic::Status;
 
 use crate::guard::GuardError;
 use crate::guard::identity::authenticate;
-use crate::store::StoreView;
-use crate::sys;
+use skep_manager_state::store::StoreView;
+use skep_manager_state::sys;
 
 /// How often an open call checks its token. One timer covers removal, expiry and jumps of the clock.
 const RECHECK_PERIOD: Duration = Duration::from_millis(200);
 
 /// The API tokens that this manager knows. The leader checks each call again.
 #[derive(Clone, Debug)]
-pub struct ApiTokens(pub(crate) StoreView);
+pub struct ApiTokens(StoreView);
 
 impl ApiTokens {
+    /// Returns the tokens of the manager that answers these calls.
+    #[must_use]
+    pub fn of<S>(api: &LocalCalls<S>) -> Self {
+        Self(api.store().view())
+    }
+
     /// Returns the stored form of a valid token.
     ///
     /// # Errors

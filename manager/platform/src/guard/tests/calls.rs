@@ -10,9 +10,9 @@ use skep_proto::pb::{self, AuditKind};
 use tonic::body::Body;
 use tonic::{Code, Request};
 
-use crate::caller::{Caller, CallerError};
 use crate::guard::Guard;
-use crate::store::{Change, Exemption, ProposeError, Store, Transaction, testing};
+use skep_manager_state::caller::{Caller, CallerError};
+use skep_manager_state::store::{Change, Exemption, ProposeError, Store, Transaction, testing};
 
 const TOKEN: ApiTokenId = ApiTokenId::new(7);
 const REMOVE_TOKEN: &str = "/skep.v1.Rights/RemoveApiToken";

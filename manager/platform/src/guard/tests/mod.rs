@@ -1,6 +1,7 @@
 //! Tests of the rules, on a swarm in which the stacks `bank` and `shop` share the network `proxy`.
 
 mod calls;
+mod names;
 mod property;
 mod tables;
 
@@ -13,7 +14,7 @@ use super::scope::Scope;
 use super::{GuardError, changes};
 use crate::fixture::network::create_network;
 use crate::fixture::{World, port, replicated};
-use crate::store::Change;
+use skep_manager_state::store::Change;
 
 const PROXY: ObjectId = ObjectId::new(5);
 

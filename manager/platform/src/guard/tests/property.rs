@@ -4,8 +4,8 @@ use skep_proto::model::{ObjectKind, Seed, ServiceId, Slot};
 
 use super::*;
 use crate::fixture::{pending, service};
-use crate::scheduler::{SchedulePlan, plan};
-use crate::store::Transaction;
+use skep_manager_state::store::Transaction;
+use skep_manager_swarm::scheduler::{SchedulePlan, plan};
 
 const NAMES: [&str; 8] = ["bank_api", "BANK_API", "bank_later", "pay", "shop_a", "shop_b", "store", "cart"];
 

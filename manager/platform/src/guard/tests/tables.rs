@@ -6,9 +6,9 @@ use skep_proto::model::{Mount, MountKind, PortConfig, Protocol, ServiceId, Slot}
 use skep_proto::pb;
 
 use super::*;
-use crate::data::DataView;
 use crate::fixture::{node_id, service};
 use crate::guard::{describe, scope, short_ids};
+use skep_manager_swarm::data::DataView;
 
 type Edit = fn(&mut ServiceSpec);
 

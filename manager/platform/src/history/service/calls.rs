@@ -15,15 +15,15 @@ use tonic::{Request, Response, Status};
 
 use super::lines::LineMerge;
 use super::nodes::AnswerNotes;
-use crate::caller::Caller;
 use crate::guard::UserCall;
 use crate::history::HistoryError;
 use crate::history::selection::HistoryPlan;
 use crate::history::timeline::MergedDiary;
-use crate::limits::LOG_READERS_MAX;
-use crate::net::NodeLinks;
-use crate::store::StoreView;
-use crate::sys;
+use skep_manager_state::caller::Caller;
+use skep_manager_state::limits::LOG_READERS_MAX;
+use skep_manager_state::net::NodeLinks;
+use skep_manager_state::store::StoreView;
+use skep_manager_state::sys;
 
 /// Further calls are refused. One token may have half of them.
 const CALLS_MAX: usize = 128;
@@ -36,7 +36,7 @@ type Query = Request<pb::HistoryQuery>;
 
 /// Answers questions about the past.
 #[derive(Clone, Debug)]
-pub(crate) struct HistoryService {
+pub struct HistoryService {
     pub(super) store: StoreView,
     pub(super) links: NodeLinks,
     pub(super) stop: CancellationToken,
@@ -50,7 +50,8 @@ fn reply(notes: AnswerNotes, pages: impl Iterator<Item = pb::HistoryPage>) -> Re
 }
 
 impl HistoryService {
-    pub(crate) fn new(store: StoreView, links: NodeLinks, stop: CancellationToken) -> Self {
+    /// Creates the service. Its streams end with `stop`.
+    pub fn new(store: StoreView, links: NodeLinks, stop: CancellationToken) -> Self {
         let [permits, log_permits] = [CALLS_MAX, LOG_READERS_MAX].map(|count| Arc::new(Semaphore::new(count)));
         Self { store, links, stop, permits, log_permits }
     }

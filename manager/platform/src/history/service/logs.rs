@@ -24,7 +24,7 @@ use super::lines::{LineMerge, SOURCES_MAX};
 use super::nodes::{NodeAnswer, NodeMessage};
 use crate::history::HistoryError;
 use crate::history::selection::HistoryPlan;
-use crate::store::{State, StoreView};
+use skep_manager_state::store::{State, StoreView};
 
 /// The time between two looks for further nodes, and between two questions to a lost one.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -37,9 +37,12 @@ type Sent = Result<(), SendError<pb::ServiceLogsReply>>;
 
 /// The services and the further tasks whose logs a user wants.
 #[derive(Clone, Debug)]
-pub(crate) struct LogSelection {
+pub struct LogSelection {
+    /// The services whose tasks are read.
     pub services: Vec<ServiceId>,
+    /// Further tasks.
     pub tasks: Vec<TaskId>,
+    /// Which of their lines are read.
     pub options: pb::LogOptions,
 }
 
@@ -113,7 +116,10 @@ impl LogReplies {
 
 impl HistoryService {
     /// Returns the replies of `ServiceLogs`.
-    pub(crate) fn read_logs(
+    ///
+    /// # Errors
+    /// If too many logs are being read.
+    pub fn read_logs(
         &self,
         selection: LogSelection,
     ) -> Result<BoxStream<'static, Result<pb::ServiceLogsReply, Status>>, HistoryError> {

@@ -6,5 +6,5 @@ mod lines;
 mod logs;
 mod nodes;
 
-pub(crate) use calls::HistoryService;
-pub(crate) use logs::LogSelection;
+pub use calls::HistoryService;
+pub use logs::LogSelection;

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::HistoryService;
 use crate::history::HistoryError;
 use crate::history::selection::HistoryPlan;
-use crate::net::NodeFailure;
+use skep_manager_state::net::NodeFailure;
 
 /// A node that sends nothing for this time counts as lost.
 const SILENCE_MAX: Duration = Duration::from_secs(20);

@@ -13,13 +13,13 @@ use skep_proto::pb::{self, ImageOrigin};
 use tonic::{Request, Response, Status};
 
 use super::ImageService;
-use crate::data::explain::name_of;
 use crate::images::meaning::{NameLookup, NamedImage};
 use crate::images::owners::ImageUser;
 use crate::images::{ClusterImageError, records, removal};
-use crate::limits::IMAGE_COPY_TIME_MAX;
-use crate::store::CallStore;
-use crate::sys;
+use skep_manager_state::limits::IMAGE_COPY_TIME_MAX;
+use skep_manager_state::store::CallStore;
+use skep_manager_state::sys;
+use skep_manager_swarm::data::explain::name_of;
 
 /// A search for a name ignores the nodes that have not answered after this time.
 const FIND_TIME_MAX: Duration = Duration::from_secs(2);

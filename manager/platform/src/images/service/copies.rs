@@ -8,10 +8,10 @@ use tokio::time::{sleep, timeout};
 
 use super::ImageService;
 use super::orders::explain;
-use crate::data::explain::name_of;
 use crate::images::{ClusterImageError, records};
-use crate::store::CallStore;
-use crate::sys;
+use skep_manager_state::store::CallStore;
+use skep_manager_state::sys;
+use skep_manager_swarm::data::explain::name_of;
 
 /// After this many nodes have failed to store an image, no further node is asked.
 const FAILURES_MAX: usize = 6;

@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::ClusterImageError;
-use crate::net::NodeLinks;
-use crate::store::{Change, ProposeError, Refusal, State, Store, StoreView, Transaction};
-use crate::sys;
+use skep_manager_state::net::NodeLinks;
+use skep_manager_state::store::{Change, ProposeError, Refusal, State, Store, StoreView, Transaction};
+use skep_manager_state::sys;
 
 /// The gRPC services `ClusterImages` and `ImageAgent`.
 #[derive(Clone, Debug)]

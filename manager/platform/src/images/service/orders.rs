@@ -6,18 +6,19 @@ use std::sync::{Arc, Weak};
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
+use skep_manager_swarm::access::SpareImages;
 use skep_proto::model::{Moment, NodeId, TaskId};
 use skep_proto::pb;
 use skep_proto::pb::image_agent_server::ImageAgent;
 use tonic::{Request, Response, Status};
 
 use super::ImageService;
-use crate::data::explain::name_of;
 use crate::images::{ClusterImageError, records, usage};
-use crate::limits::{IMAGE_COPY_TIME_MAX, IMAGE_REQUEST_PRICE};
-use crate::net::NodeFailure;
-use crate::rate_limit::RateLimit;
-use crate::sys;
+use skep_manager_state::limits::{IMAGE_COPY_TIME_MAX, IMAGE_REQUEST_PRICE};
+use skep_manager_state::net::NodeFailure;
+use skep_manager_state::rate_limit::RateLimit;
+use skep_manager_state::sys;
+use skep_manager_swarm::data::explain::name_of;
 
 /// The copies that are under way, and those that nodes have confirmed.
 #[derive(Debug, Default)]

@@ -12,10 +12,10 @@ use tokio::time::sleep;
 
 use super::ImageService;
 use super::copies::ImageCopies;
-use crate::group::Leadership;
 use crate::images::{ClusterImageError, records, usage};
-use crate::store::Store;
-use crate::sys;
+use skep_manager_state::group::Leadership;
+use skep_manager_state::store::Store;
+use skep_manager_state::sys;
 
 const ROUND_DELAY: Duration = Duration::from_secs(1);
 

@@ -9,7 +9,7 @@ use super::check::{CheckState, Demand, Excuse, RouteCheck, RouteId};
 use super::scope::ReleaseScope;
 use super::trial::TrialOrders;
 use crate::routes::probes::{ProbedRoute, is_answer};
-use crate::updates::TrialStage;
+use skep_manager_swarm::updates::TrialStage;
 
 #[derive(Default)]
 pub(super) struct Baseline {

@@ -7,7 +7,7 @@ use skep_proto::pb;
 
 use super::statistic::PATIENCE;
 use crate::routes::probes::{ProbedRoute, is_answer, is_misdirected};
-use crate::updates::TrialStage;
+use skep_manager_swarm::updates::TrialStage;
 
 /// A route fails only after so many probes.
 const PROBES_MIN: usize = 3;

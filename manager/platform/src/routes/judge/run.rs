@@ -16,9 +16,11 @@ use super::scope::ReleaseScope;
 use super::trial::{ReleaseTrial, TrialOrders};
 use super::visits::{LogOrder, by_last_visit};
 use crate::releases::Findings;
+use crate::releases::Trials;
+use crate::routes::EdgeAccess;
 use crate::routes::run::watch::{known_broken, record_broken};
-use crate::store::{Change, Release, Store, Topics, Transaction};
-use crate::sys;
+use skep_manager_state::store::{Change, Release, Store, Topics, Transaction};
+use skep_manager_state::sys;
 
 /// The interval at which open trials are checked without any news.
 const TICK: Duration = Duration::from_millis(250);
@@ -61,7 +63,7 @@ struct ReleaseJudge<'a> {
 }
 
 /// Runs until the caller drops the future.
-pub(in crate::routes) async fn run(store: &Store) {
+pub(crate) async fn run(store: &Store) {
     let (trials, questions, reports) = Default::default();
     ReleaseJudge { store, began: Instant::now(), trials, questions, reports, is_writing: false }.run().await;
 }

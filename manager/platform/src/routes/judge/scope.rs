@@ -9,11 +9,12 @@ use skep_proto::model::{
 };
 use skep_proto::pb::{self, StackState};
 
+use crate::releases::Trials;
 use crate::releases::{dependents, runs_earlier_program, shares_source};
 use crate::routes::probes::{EARLIER_LIMIT, NEWEST_LIMIT, ProbedRoute, ready_tasks};
 use crate::routes::versions::route_for;
-use crate::store::{Release, State};
-use crate::updates::spec_in_force;
+use skep_manager_state::store::{Release, State};
+use skep_manager_swarm::updates::spec_in_force;
 
 /// The code that a request meets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

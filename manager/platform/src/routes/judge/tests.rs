@@ -1,9 +1,9 @@
 //! Plays trials against nodes whose answers the tests choose.
 
-#[path = "../../../../agent/edge/src/site/habits.rs"]
+#[path = "../../../../../agent/edge/src/site/habits.rs"]
 mod habits;
 mod site;
-#[path = "../../../../tests/cluster/releases/verdict_table.rs"]
+#[path = "../../../../../tests/cluster/releases/verdict_table.rs"]
 mod verdict_table;
 mod verdicts;
 
@@ -23,9 +23,9 @@ use super::trial::{ReleaseTrial, TrialOrders};
 use super::visits::by_last_visit;
 use crate::fixture::{World, node_id, replicated};
 use crate::releases::{Finding, TrialWait};
-use crate::store::{Change, Release};
-use crate::updates::TrialStage;
-use crate::updates::TrialStage::{After, Before, Beside};
+use skep_manager_state::store::{Change, Release};
+use skep_manager_swarm::updates::TrialStage;
+use skep_manager_swarm::updates::TrialStage::{After, Before, Beside};
 
 const TICK: Duration = Duration::from_millis(250);
 

@@ -16,7 +16,7 @@ use super::statistic::{DOUBT_TIME_MAX, PATIENCE};
 use super::visits::{LogOrder, VisitLog};
 use crate::releases::{Finding, TrialWait};
 use crate::routes::probes::{ProbedRoute, explain, is_answer, is_misdirected};
-use crate::updates::TrialStage;
+use skep_manager_swarm::updates::TrialStage;
 
 /// The time between two readings of the logs for a release that has failed.
 const FAILED_PAUSE: Duration = Duration::from_secs(5);

@@ -8,7 +8,7 @@ use skep_proto::model::{ServiceId, ServiceName, ServiceSpec};
 use super::*;
 use crate::fixture::{World, node_id, replicated};
 use crate::routes::table::items;
-use crate::store::{StateBuilder, Store};
+use skep_manager_state::store::{StateBuilder, Store};
 
 fn site(world: &mut World, stack: &str, routes: &str) -> ServiceId {
     let mut spec = replicated(1);

@@ -1,4 +1,5 @@
 //! The leader's route table, and the reports of the edges that serve it.
+#![expect(async_fn_in_trait, reason = "each trait has one implementation, so callers see that its futures are Send")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -6,10 +7,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::answers::judged_rules;
-use crate::platform::RulesChange;
+use easy_ext::ext;
 use futures_util::future::join_all;
 use futures_util::{Stream, stream};
 use parking_lot::Mutex;
+use skep_manager_swarm::platform::RulesChange;
 use skep_proto::model::digest::item_digest;
 use skep_proto::model::{NodeId, NodeState, ServiceId};
 use skep_proto::pb;
@@ -18,25 +20,25 @@ use tokio::time::timeout;
 
 use crate::client::PlatformMemory;
 use crate::releases::{Findings, TrafficHistory};
-use crate::store::Release;
-use crate::store::StoreView;
+use skep_manager_state::store::Release;
+use skep_manager_state::store::StoreView;
 
 /// A node that has not answered a question after this time is left out. A probe gets its own limit too.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A question to a node, and the channel for its answer.
-pub(crate) type OpenQuestion = (pb::EdgeQuestion, oneshot::Sender<pb::EdgeReply>);
+pub type OpenQuestion = (pb::EdgeQuestion, oneshot::Sender<pb::EdgeReply>);
 
 /// The newest report of each node that follows the table.
-pub(crate) type EdgeReports = BTreeMap<NodeId, pb::EdgeReport>;
+pub type EdgeReports = BTreeMap<NodeId, pb::EdgeReport>;
 
 /// Everything that the edges must know.
 #[derive(Default)]
-pub(crate) struct RouteTable {
+pub struct RouteTable {
     /// The Raft index at which the table has last changed.
     pub(crate) generation: u64,
     /// The items by their keys, each with the generation of its last change.
-    pub(crate) items: BTreeMap<String, (u64, pb::edge_item::Item)>,
+    pub items: BTreeMap<String, (u64, pb::edge_item::Item)>,
     /// The nodes that accept clients.
     pub(crate) public: BTreeSet<NodeId>,
     /// The result of [`Self::digest`] for each item. Only a node with an earlier table needs them.
@@ -66,22 +68,23 @@ impl fmt::Debug for RouteTable {
 
 /// Connects the loop that computes the table with the streams of the nodes.
 #[derive(Debug, Default)]
-pub(crate) struct EdgeBoard {
+pub struct EdgeBoard {
     /// `None` unless this manager leads.
-    pub(crate) table: watch::Sender<Option<Arc<RouteTable>>>,
+    pub table: watch::Sender<Option<Arc<RouteTable>>>,
     /// The Raft index of the state with which the table was last compared.
     pub(crate) checked: watch::Sender<u64>,
     /// Passes questions to the newest stream of each node.
     pub(crate) streams: Mutex<BTreeMap<NodeId, mpsc::Sender<OpenQuestion>>>,
     /// Lock the state first.
-    pub(crate) traffic: Mutex<TrafficHistory>,
+    pub traffic: Mutex<TrafficHistory>,
     /// Asks for another comparison.
     pub(crate) recheck: Notify,
-    pub(crate) reports: watch::Sender<EdgeReports>,
+    /// The last report of each edge.
+    pub reports: watch::Sender<EdgeReports>,
     /// What requests have shown about the unfinished releases. Updates and deploys wait for it.
     pub(crate) findings: watch::Sender<Findings>,
     /// The same for waiting commands. A report stays for a while after its release.
-    pub(crate) releases: watch::Sender<BTreeMap<Release, pb::ReleaseReport>>,
+    pub releases: watch::Sender<BTreeMap<Release, pb::ReleaseReport>>,
 }
 
 /// Returns the rules for the orchestrator at once, and again after each new finding.
@@ -98,20 +101,22 @@ pub fn rule_changes(store: StoreView) -> impl Stream<Item = RulesChange> + Send 
     })
 }
 
-impl StoreView {
+/// The way from a store to the edges.
+#[ext(EdgeAccess)]
+pub impl StoreView {
     /// Returns the route table and the reports of the edges.
-    pub(crate) fn edges(&self) -> &EdgeBoard {
+    fn edges(&self) -> &EdgeBoard {
         &PlatformMemory::of(self).edges
     }
 
     /// Returns whether a node that is not down has no stream to this leader.
-    pub(crate) fn is_unconnected(&self, node: NodeId) -> bool {
+    fn is_unconnected(&self, node: NodeId) -> bool {
         let has_stream = self.edges().streams.lock().get(&node).is_some_and(|stream| !stream.is_closed());
         !has_stream && self.read().node(node).is_some_and(|it| it.status.state != NodeState::Down)
     }
 
     /// Asks the agent of a node about its edge. Returns `None` if it does not answer.
-    pub(crate) async fn ask_edge(&self, node: NodeId, question: pb::EdgeQuestion) -> Option<pb::EdgeReply> {
+    async fn ask_edge(&self, node: NodeId, question: pb::EdgeQuestion) -> Option<pb::EdgeReply> {
         let limit = ANSWER_TIME_MAX + Duration::from_millis(question.probe.as_ref().map_or(0, |probe| probe.limit_ms));
         let (sender, answer) = oneshot::channel();
         self.edges().streams.lock().get(&node)?.try_send((question, sender)).ok()?;
@@ -119,10 +124,7 @@ impl StoreView {
     }
 
     /// Asks all nodes that accept clients, and returns their answers.
-    pub(crate) async fn ask_edges(
-        &self,
-        question: impl Fn(NodeId) -> pb::EdgeQuestion,
-    ) -> Vec<(NodeId, Option<pb::EdgeReply>)> {
+    async fn ask_edges(&self, question: impl Fn(NodeId) -> pb::EdgeQuestion) -> Vec<(NodeId, Option<pb::EdgeReply>)> {
         let table = self.edges().table.borrow().clone().unwrap_or_default();
         let mut answers = Vec::new();
         for &node in &table.public {
@@ -134,7 +136,7 @@ impl StoreView {
 
     /// Waits until each connected node that accepts clients serves what the state had at this Raft
     /// index. The caller must limit the time.
-    pub(crate) async fn until_edges_have(&self, index: u64) {
+    async fn until_edges_have(&self, index: u64) {
         let board = self.edges();
         board.recheck.notify_one();
         drop(board.checked.subscribe().wait_for(|checked| *checked >= index).await);
@@ -149,7 +151,7 @@ impl StoreView {
     }
 
     /// Like [`Self::until_edges_have`], and also waits for the edges that get requests only from other edges.
-    pub(crate) async fn until_all_edges_have(&self, index: u64) {
+    async fn until_all_edges_have(&self, index: u64) {
         self.until_edges_have(index).await;
         let generation = self.edges().table.borrow().as_ref().map_or(0, |table| table.generation);
         let have_all = |reports: &EdgeReports| reports.values().all(|report| report.generation >= generation);

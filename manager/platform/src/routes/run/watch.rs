@@ -9,11 +9,12 @@ use skep_proto::pb;
 use tokio::time::sleep;
 
 use crate::releases::{TrafficHistory, path_key};
+use crate::routes::EdgeAccess;
 use crate::routes::probes::{NEWEST_LIMIT, ProbedRoute, explain, is_answer};
 use crate::routes::versions::route_for;
-use crate::store::{Change, Release, ReleaseFact, State, Store, Transaction};
-use crate::sys;
-use crate::updates::is_unfinished;
+use skep_manager_state::store::{Change, Release, ReleaseFact, State, Store, Transaction};
+use skep_manager_state::sys;
+use skep_manager_swarm::updates::is_unfinished;
 
 /// The time between two probes of a broken route.
 const PROBE_PAUSE: Duration = Duration::from_secs(5);

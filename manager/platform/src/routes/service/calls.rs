@@ -15,11 +15,12 @@ use super::RouteService;
 use super::logs::AccessLogReader;
 use super::pause::carry_out;
 use super::settings::check_settings;
-use crate::requests::ApiError;
+use crate::routes::EdgeAccess;
 use crate::routes::listing::RouteListing;
 use crate::routes::{pause, proxies};
-use crate::store::{Change, Transaction};
-use crate::sys;
+use skep_manager_state::store::{Change, Transaction};
+use skep_manager_state::sys;
+use skep_manager_swarm::requests::ApiError;
 
 /// A listing waits for slow nodes for at most this time, and then shows their routes as pending.
 const NODES_WAIT_MAX: Duration = Duration::from_secs(3);

@@ -16,10 +16,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::RouteService;
-use crate::limits::{EDGE_FAULT_BYTES_MAX, EDGE_FAULTS_MAX};
-use crate::requests::ApiError;
+use crate::routes::EdgeAccess;
 use crate::routes::{OpenQuestion, RouteTable};
-use crate::store::{ProposeError, UpdateTurn};
+use crate::sleep::StackWaking;
+use skep_manager_state::limits::{EDGE_FAULT_BYTES_MAX, EDGE_FAULTS_MAX};
+use skep_manager_state::store::{ProposeError, UpdateTurn};
+use skep_manager_swarm::requests::ApiError;
 
 /// Once a page has this size, further items go into the next one.
 const PAGE_BYTES: usize = 256 << 10;

@@ -10,10 +10,11 @@ use skep_proto::pb;
 use tonic::Status;
 
 use super::RouteService;
-use crate::caller::CallerStacks;
-use crate::requests::ApiError;
+use crate::routes::EdgeAccess;
 use crate::routes::listing::{UnknownRoute, names_service, selected};
-use crate::store::ProposeError;
+use skep_manager_state::caller::CallerStacks;
+use skep_manager_state::store::ProposeError;
+use skep_manager_swarm::requests::ApiError;
 
 /// Maximum number of records in one message. A node leaves out the older ones.
 const RECORDS_MAX: u32 = 2_000;

@@ -6,10 +6,11 @@ use skep_proto::pb;
 use tokio::time::timeout;
 use tonic::Status;
 
-use crate::requests::ApiError;
+use crate::routes::EdgeAccess;
 use crate::routes::pause::{PausePlan, check_edges};
-use crate::store::{CallStore, ProposeError, Transaction};
-use crate::sys;
+use skep_manager_state::store::{CallStore, ProposeError, Transaction};
+use skep_manager_state::sys;
+use skep_manager_swarm::requests::ApiError;
 
 /// After this time, the call fails, and names a node that has not followed.
 const NODES_WAIT_MAX: Duration = Duration::from_secs(10);

@@ -4,9 +4,9 @@ use prost::Message;
 use skep_api::validate::{Invalid, at_most};
 use skep_proto::pb;
 
-use crate::limits::ROUTES_BYTES_MAX;
-use crate::requests::ApiError;
-use crate::store::State;
+use skep_manager_state::limits::ROUTES_BYTES_MAX;
+use skep_manager_state::store::State;
+use skep_manager_swarm::requests::ApiError;
 
 /// Checks new settings of the edges.
 pub(super) fn check_settings(state: &State, settings: &pb::EdgeSettings) -> Result<(), ApiError> {

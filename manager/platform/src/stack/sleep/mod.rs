@@ -13,7 +13,7 @@
 //! - **Crash and leader change.** A new leader continues a stop or a start, and restarts the idle times.
 //! - **Why not each service alone?** A call to a virtual address cannot wake anything.
 //!
-//! Read next: `plan.rs`, then `policy/sleep.rs`.
+//! Read next: `plan.rs`, then `../../sleep/rules.rs`.
 
 mod plan;
 mod run;

@@ -3,18 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skep_manager_swarm::fit::NodeFit;
 use skep_proto::model::network::overlays;
 use skep_proto::model::settings::TimeSetting;
-use skep_proto::model::stack::{SLEEP_LABEL, stack_of};
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Moment, ObjectKind, RunState, Seed, Service, UpdateState};
 use skep_proto::pb::{self, BackupJobKind, DependencyCondition};
 
-use crate::data::stop_task;
+use crate::sleep::SleepRules;
 use crate::sleep::sleep_time;
 use crate::stack::draft::StackDraft;
 use crate::stack::order::{changing_dependencies, edges_of};
 use crate::stack::progress::stored_progress;
-use crate::store::{Change, State};
+use skep_manager_state::store::{Change, State};
+use skep_manager_swarm::data::stop_task;
 
 /// The interval at which a stop looks for the end of a snapshot.
 const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(1);

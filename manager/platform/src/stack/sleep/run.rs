@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::routes::EdgeAccess;
+use crate::sleep::StackWaking;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use skep_proto::model::moment::millis;
@@ -12,8 +14,8 @@ use skep_proto::pb;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::plan::{SleepClock, SleepStep};
-use crate::store::{Change, ProposeError, Store, Topics, Transaction};
-use crate::sys;
+use skep_manager_state::store::{Change, ProposeError, Store, Topics, Transaction};
+use skep_manager_state::sys;
 
 /// The longest time between two checks of all stacks.
 const CHECK_PERIOD: Duration = Duration::from_secs(30);

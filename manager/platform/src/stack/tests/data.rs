@@ -15,6 +15,7 @@ mod writers;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use skep_manager_swarm::data::DataIdentities;
 use skep_proto::model::cache::{CACHE_LABEL, cache_label};
 use skep_proto::model::data::{ImageVolumeSource, image_volume_path, image_volume_source};
 use skep_proto::model::data_mark::{CopyEvents, DataContent, DataId, DataMark, DataMarks};
@@ -26,16 +27,16 @@ use skep_proto::model::{
 };
 use skep_proto::pb::{self, DataChoice};
 
-use crate::api::data::{admit, admit_rollback, admit_service, rebind, removal};
-use crate::api::service_progress::placement_reason;
-use crate::data::DataView;
 use crate::fixture::{World, node_id, nodes, replicated};
-use crate::requests::node_removal::check_removal;
 use crate::stack::StackTransaction;
 use crate::stack::deploy::deploy;
 use crate::stack::rollback::rollback;
-use crate::store::{Change, State};
-use crate::{orchestrator, scheduler};
+use skep_manager_state::store::{Change, State};
+use skep_manager_swarm::data::DataView;
+use skep_manager_swarm::requests::data::{admit, admit_rollback, admit_service, rebind, removal};
+use skep_manager_swarm::requests::node_removal::check_removal;
+use skep_manager_swarm::requests::service_progress::placement_reason;
+use skep_manager_swarm::{orchestrator, scheduler};
 
 const SOURCES: [&str; 2] = ["data", "/srv/db"];
 
@@ -360,7 +361,7 @@ impl Swarm {
 
     /// Returns the change that takes a service back to its previous spec.
     fn service_rollback(&self, service: ServiceId) -> Change {
-        crate::api::rollout::rollback(self.world.service(service), None).unwrap()
+        skep_manager_swarm::requests::rollout::rollback(self.world.service(service), None).unwrap()
     }
 
     fn named(&self, name: &str) -> ServiceId {

@@ -2,6 +2,7 @@
 //! fails, and a task with the image `slow` does not start.
 
 mod crashes;
+mod data;
 mod databases;
 mod objects;
 mod order;
@@ -32,13 +33,13 @@ use skep_proto::pb::{self, StackState};
 use super::advance::{abandoned, advance};
 use super::deploy::{deploy, remove, service_problem};
 use super::draft::removal;
+use super::object_versions::plan_version;
 use super::rollback::rollback;
-use crate::api::changes::plan_version;
 use crate::fixture::network::create_network;
 use crate::fixture::{World, port, replicated};
-use crate::requests::service_progress::service_progress;
-use crate::store::{Change, LeaderState, Refusal, Transaction};
-use crate::{orchestrator, scheduler};
+use skep_manager_state::store::{Change, LeaderState, Refusal, Transaction};
+use skep_manager_swarm::requests::service_progress::service_progress;
+use skep_manager_swarm::{orchestrator, scheduler};
 
 /// A task with the image `late` crashes after this time, which is longer than its monitor time.
 const LATE_CRASH: Duration = Duration::from_secs(7);

@@ -235,7 +235,7 @@ fn no_rollback_leads_into_a_release_that_has_failed() {
 fn report_slow_database(world: &mut World) {
     let overdue = [world.named("db").id].into();
     let seed = world.seed();
-    let stack = ("shop", &crate::updates::ReleaseGate::Open);
+    let stack = ("shop", &skep_manager_swarm::updates::ReleaseGate::Open);
     world.apply(crate::stack::advance::advance_through(&world.state, stack, &overdue, world.now, seed).changes);
     world.run_stack(10);
 }

@@ -8,12 +8,13 @@ use skep_proto::verdict::Verdict;
 use skep_proto::verdict::stack::verdict;
 
 use super::*;
+use crate::releases::Trials;
 use crate::releases::{Finding, Findings, Trial, TrialWait};
 use crate::routes::table::items;
 use crate::stack::advance::advance_through;
 use crate::stack::progress::stack_progress;
-use crate::store::Release;
-use crate::updates::TrialStage;
+use skep_manager_state::store::Release;
+use skep_manager_swarm::updates::TrialStage;
 
 fn site(image: &str, routes: &str) -> pb::StackService {
     edited(service("web", image), |spec| {
@@ -83,7 +84,7 @@ impl World {
             choices.extend(choices.is_empty().then_some(plain));
             for (target, prefix) in choices {
                 let Item::Target(target) = &table[&format!("target {target}")] else { panic!("no target") };
-                for task in self.state.tasks().filter(|task| crate::store::is_ready(task)) {
+                for task in self.state.tasks().filter(|task| skep_manager_state::store::is_ready(task)) {
                     let id = task.id.to_string();
                     if task.service.to_bytes() == target.service_id
                         && target.listed_tasks.contains(&id) == target.only_listed
@@ -365,7 +366,7 @@ fn scaling_neither_begins_nor_restarts_a_trial() {
 
 #[test]
 fn unchanged_service_converges_only_when_its_restarted_task_has_lasted() {
-    use crate::requests::service_progress::watch_restarts;
+    use skep_manager_swarm::requests::service_progress::watch_restarts;
     let mut world = world();
     world.deploy(&request(vec![site("1", "a:80")]));
     let id = world.named("web").id;

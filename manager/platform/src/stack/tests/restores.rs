@@ -8,11 +8,11 @@ use skep_proto::pb::DependencyCondition::Started;
 use super::order::{after, application, running, with};
 use super::*;
 use crate::backups::RestoredSwarm;
-use crate::data::DataView;
 use crate::fixture::node_id;
 use crate::releases::steps::later_steps;
 use crate::stack::restored_data::{StepRepetition, repeat};
-use crate::store::DataClaim;
+use skep_manager_state::store::DataClaim;
+use skep_manager_swarm::data::DataView;
 
 impl World {
     /// Returns a snapshot of this moment, and lets a second pass.

@@ -111,7 +111,7 @@ fn deploy_succeeds_if_its_files_have_the_repair_of_a_user() {
         let mut world = with_failed_app();
         let app = world.named("app");
         match image {
-            "v1" => world.apply(vec![crate::api::rollout::rollback(app, None).unwrap()]),
+            "v1" => world.apply(vec![skep_manager_swarm::requests::rollout::rollback(app, None).unwrap()]),
             _ => world.update(app.id, |spec| spec.task.container.image = image.into()),
         }
         world.run_stack(50);

@@ -1,6 +1,26 @@
 //! Tests of slots that keep their volumes when a stack creates their service again.
 
+use skep_proto::model::{NodeId, ServiceId};
+
 use super::*;
+
+impl World {
+    /// Runs the orchestrator, the real scheduler and the agents.
+    fn settle_with_scheduler(&mut self) {
+        for _ in 0..8 {
+            self.run_orchestrator();
+            let seed = self.seed();
+            let pass = scheduler::Scheduler::default().run_pass(&self.state, self.now, seed);
+            self.commit(pass.transaction.as_slice());
+            self.run_agents();
+        }
+    }
+
+    fn nodes_of_slots(&self, service: ServiceId) -> Vec<Option<NodeId>> {
+        let heads = self.state.slots(service).filter_map(|(_, tasks)| tasks.into_iter().rfind(|task| task.is_live()));
+        heads.map(|task| task.node).collect()
+    }
+}
 
 fn with_slot_volumes(name: &str, mode: Mode) -> pb::StackService {
     let mut spec = replicated(1);
@@ -22,7 +42,7 @@ fn slots_return_to_their_volumes_when_a_rollback_creates_the_service_again() {
     for failing in [vec![service("web", "bad")], vec![with_slot_volumes("db", Mode::Global), service("web", "bad")]] {
         let mut world = world();
         world.deploy(&request(vec![db.clone(), web.clone()]));
-        world.settle_with_scheduler(world.named("db").id);
+        world.settle_with_scheduler();
         let (first, before) = (world.named("db").id, nodes(&world));
         world.begin_deploy(&request(failing));
         for _ in 0..40 {
@@ -32,7 +52,7 @@ fn slots_return_to_their_volumes_when_a_rollback_creates_the_service_again() {
             world.run_stack(1);
         }
         assert_ne!(world.named("db").id, first);
-        world.settle_with_scheduler(world.named("db").id);
+        world.settle_with_scheduler();
         assert_eq!((before.iter().flatten().count(), nodes(&world)), (12, before));
     }
 }

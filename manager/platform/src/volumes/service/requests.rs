@@ -11,10 +11,10 @@ use tonic::Status;
 use super::VolumeService;
 use crate::backups::snapshot_before_removal;
 use crate::guard::UserCall;
-use crate::net::NodeFailure;
-use crate::store::State;
 use crate::volumes::VolumeRequestError;
 use crate::volumes::removal::{VolumeAction, VolumeChange, outside_users, reported_of_stack};
+use skep_manager_state::net::NodeFailure;
+use skep_manager_state::store::State;
 
 /// A call fails if a node has not listed its volumes after this time.
 const FIND_TIME_MAX: Duration = Duration::from_secs(5);

@@ -7,9 +7,9 @@ use skep_proto::pb::{self, HandoverState};
 
 use super::{MoveBed, SINGLE, mounting};
 use crate::fixture::port;
-use crate::store::LeaderState;
 use crate::volumes::HandoverJudge;
 use crate::volumes::listing::move_entry;
+use skep_manager_state::store::LeaderState;
 
 const MONITOR: Duration = Duration::from_secs(5);
 

@@ -15,9 +15,9 @@ use tower::ServiceExt;
 use super::super::client::{NodeCredentials, TIME_LIMIT};
 use super::echo::{ForwardingGroup, call, public_call, reported_caller, status};
 use super::group::credentials;
-use crate::caller::{Caller, CertifiedNode, PeerAddress};
-use crate::forward::headers::{CALLER, NOT_LEADING, RequestOrigin};
-use crate::limits::{JOIN_BYTES_MAX, WORKER_REQUESTS_MAX};
+use skep_manager_state::caller::{Caller, CertifiedNode, PeerAddress};
+use skep_manager_state::limits::{JOIN_BYTES_MAX, WORKER_REQUESTS_MAX};
+use skep_manager_swarm::forward::headers::{CALLER, NOT_LEADING, RequestOrigin};
 
 fn request_with_forged_caller(caller: Caller) -> Request<Body> {
     let mut request = public_call();
@@ -29,9 +29,10 @@ fn worker_credentials(group: &ForwardingGroup) -> NodeCredentials {
     let cluster = group.cluster.store.read().cluster().cloned().unwrap();
     let (csr, key) = super::super::client::signing_request();
     let id = NodeId::new(77);
-    let subject = crate::ca::Subject { node: id, role: NodeRole::Worker, cluster: cluster.id };
-    let root = crate::ca::certificate::Root::of(&cluster);
-    let certificate = crate::ca::sign_request(&root, &csr, subject, crate::sys::now()).unwrap();
+    let subject = skep_manager_swarm::ca::Subject { node: id, role: NodeRole::Worker, cluster: cluster.id };
+    let root = skep_manager_swarm::ca::certificate::Root::of(&cluster);
+    let certificate =
+        skep_manager_swarm::ca::sign_request(&root, &csr, subject, skep_manager_state::sys::now()).unwrap();
     NodeCredentials { id, certificate, key }
 }
 
@@ -75,7 +76,7 @@ async fn forwarded_call_contains_the_identity_of_its_original_caller() {
     assert_eq!(anonymous, format!("Anonymous {via} Some(127.0.0.1) false"));
     let worker_credentials = worker_credentials(&group);
     let cluster = group.cluster.store.read().cluster().unwrap().id;
-    let key = crate::caller::key_of(&worker_credentials.certificate).unwrap();
+    let key = skep_manager_state::caller::key_of(&worker_credentials.certificate).unwrap();
     let identity = Caller::Node(CertifiedNode { node: worker_credentials.id, role: NodeRole::Worker, cluster, key });
     let passed = reported_caller(&group.remote(2, Some(&worker_credentials), public_call()).await);
     assert_eq!(passed, format!("{identity:?} {via} Some(127.0.0.1) false"));
@@ -234,7 +235,7 @@ async fn slow_clients_do_not_block_other_calls() {
 async fn unfinished_requests_of_one_node_do_not_block_other_nodes() {
     let group = ForwardingGroup::new(1).await;
     let cluster = group.cluster.store.read().cluster().unwrap().id;
-    let key = crate::caller::key_of(&worker_credentials(&group).certificate).unwrap();
+    let key = skep_manager_state::caller::key_of(&worker_credentials(&group).certificate).unwrap();
     for as_caller in [Caller::Node, Caller::Expired] {
         let start_call = |node: u128, body: Body| {
             let mut request = public_call().map(|_| body);

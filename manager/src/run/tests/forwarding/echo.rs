@@ -24,10 +24,10 @@ use tower::{Service, ServiceExt};
 use super::super::client::{NodeCredentials, TIME_LIMIT, channel};
 use super::super::group::free_address;
 use super::group::{FakeRaft, TestCluster};
-use crate::ca::NodeIdentity;
-use crate::caller::{Caller, ForwardedBy, PeerAddress};
-use crate::forward::{Forward, ForwardContext};
-use crate::net::{Dialer, Listener, TlsSlot, client_config, server_config};
+use skep_manager_state::caller::{Caller, ForwardedBy, PeerAddress};
+use skep_manager_state::net::{Dialer, Listener, TlsSlot, client_config, server_config};
+use skep_manager_swarm::ca::NodeIdentity;
+use skep_manager_swarm::forward::{Forward, ForwardContext};
 
 /// Counts the calls that a service gets.
 #[derive(Debug, Default)]

@@ -16,12 +16,12 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 
 use super::super::client::{NodeCredentials, channel, signing_request};
-use crate::ca::certificate::Root;
-use crate::ca::{ClusterOptions, InitialCluster, NodeIdentity, Subject, sign_request};
 use crate::fixture::run::FakeConsensus;
-use crate::net::{Dialer, client_config};
 use crate::run::{LocalApi, ManagerServer, ServerContext};
-use crate::store::{Change, Store, Transaction, testing};
+use skep_manager_state::net::{Dialer, client_config};
+use skep_manager_state::store::{Change, Store, Transaction, testing};
+use skep_manager_swarm::ca::certificate::Root;
+use skep_manager_swarm::ca::{ClusterOptions, InitialCluster, NodeIdentity, Subject, sign_request};
 
 /// The state that all managers of the group share.
 pub(super) struct TestCluster {
@@ -59,7 +59,7 @@ impl TestCluster {
             availability: Availability::Active,
             advertise: String::new(),
             lock: skep_proto::model::Autolock::default(),
-            feature_level: crate::feature::NEWEST,
+            feature_level: skep_manager_state::feature::NEWEST,
         };
         let initial_cluster = InitialCluster::generate(&options).unwrap();
         let store = testing::start();
@@ -102,7 +102,7 @@ impl TestCluster {
         let cluster = self.store.read().cluster().cloned().unwrap();
         let (csr, key) = signing_request();
         let subject = Subject { node, role: NodeRole::Manager, cluster: cluster.id };
-        let certificate = sign_request(&Root::of(&cluster), &csr, subject, crate::sys::now()).unwrap();
+        let certificate = sign_request(&Root::of(&cluster), &csr, subject, skep_manager_state::sys::now()).unwrap();
         NodeIdentity { node, cluster: cluster.id, certificate, key, root: self.root.clone() }
     }
 
@@ -115,7 +115,7 @@ impl TestCluster {
 
     pub(super) async fn put_node(&self, node: Node) {
         let changes = vec![Change::PutNode(Box::new(node))];
-        self.store.propose(Transaction { changes, at: crate::sys::now() }).await.unwrap();
+        self.store.propose(Transaction { changes, at: skep_manager_state::sys::now() }).await.unwrap();
     }
 
     /// Adds a worker to the cluster through the manager at this address.

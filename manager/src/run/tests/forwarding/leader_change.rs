@@ -12,7 +12,7 @@ use tower::ServiceExt;
 use super::super::client::TIME_LIMIT;
 use super::echo::{ForwardingGroup, ForwardingManager, call, final_status, reported_caller, status};
 use super::group::TestCluster;
-use crate::store::{ProposeError, Store};
+use skep_manager_state::store::{ProposeError, Store};
 
 /// Starts a call on this manager without waiting for its response.
 fn start_call(group: &ForwardingGroup, id: u64, method: &'static str) -> tokio::task::JoinHandle<http::Response<Body>> {

@@ -75,7 +75,7 @@ impl RecoveredState {
 
     /// Starts the new epoch from the given state, for example from a backup.
     #[must_use]
-    pub(crate) fn from_state(state: State) -> Self {
+    pub fn from_state(state: State) -> Self {
         let (store, _) = Store::new();
         store.install(state);
         Self { store, term: 0, _dir: None }

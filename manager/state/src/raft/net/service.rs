@@ -277,7 +277,7 @@ mod tests {
 
     use super::*;
     use crate::fixture::World;
-    use crate::store::fixture::{node, node_id, transaction};
+    use crate::fixture::records::{node, node_id, transaction};
     use crate::store::{Change, ChangedObjects};
 
     #[test]

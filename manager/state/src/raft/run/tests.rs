@@ -12,9 +12,9 @@ use skep_proto::model::{Cluster, Meta, Node};
 use skep_proto::seal::NodeKey;
 
 use super::*;
+use crate::fixture::records::{node, node_id, transaction};
 use crate::raft::disk::{snapshot, wal};
 use crate::raft::snapshot::index_of;
-use crate::store::fixture::{node, node_id, transaction};
 use crate::store::{Change, ProposeError, State, Transaction};
 
 /// Maximum time that a test waits for an expected state.

@@ -12,8 +12,8 @@ mod log_loss;
 
 use super::*;
 use crate::feature::NEWEST;
+use crate::fixture::records::{node, transaction};
 use crate::group::MemberChange;
-use crate::store::fixture::{node, transaction};
 use crate::store::{Change, Proposal, ProposeError, Store, Transaction, TransactionResult};
 
 /// Maximum number of ticks to wait for an expected state: about 20 election timeouts.

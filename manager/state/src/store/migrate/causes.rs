@@ -88,13 +88,7 @@ pub(in crate::store) fn complete_chunk(chunk: &mut pb::SnapshotChunk) {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use skep_proto::model::stop::kill_reason;
-
     use super::*;
-    use crate::backups::JobEnd;
-    use crate::dispatcher::DownReason;
     use crate::store::StateBuilder;
 
     #[test]
@@ -116,19 +110,5 @@ mod tests {
             builder.add(pb::SnapshotChunk { backups, ..Default::default() }).unwrap();
             assert!(builder.finish(1).backup_job("a").unwrap().has_failed_for(expected), "{error}");
         }
-    }
-
-    #[test]
-    fn manager_of_the_last_release_understands_the_present_sentences() {
-        assert_eq!(
-            backup_failure(BackupFailure::Unspecified, &JobEnd::Cancelled.to_string()),
-            BackupFailure::Cancelled
-        );
-        for reason in [DownReason::Left, DownReason::DaemonLost(Duration::from_secs(60)), DownReason::Stopped] {
-            let status = reason.status("");
-            assert_eq!(down_cause(DownCause::Unspecified, &status.message), status.down_cause);
-        }
-        let killed = kill_reason(Duration::from_secs(10));
-        assert_eq!(task_cause(TaskErrorCause::Unspecified, &killed), TaskErrorCause::KilledAtStop);
     }
 }

@@ -64,7 +64,7 @@ impl ApplyContext<'_> {
 
 impl State {
     /// Returns the node that a record gives a slot, until the rise has converted the records.
-    pub(crate) fn recorded_node(&self, service: &Service, slot: Slot) -> Option<NodeId> {
+    pub fn recorded_node(&self, service: &Service, slot: Slot) -> Option<NodeId> {
         self.earlier_volume_node(service, slot)
     }
 }

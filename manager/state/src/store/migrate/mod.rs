@@ -5,7 +5,7 @@
 //!
 //! - **Small differences** are variants of [`OldRule`]. `store/rule` asks for them by name.
 //! - **Data.** Up to level 5, `apply` made the claims. Up to level 7, it also recorded the node of each slot
-//!   (`records.rs`). `data/` has the rules for both, and shares no code with the living ones in `crate::data`.
+//!   (`records.rs`). `data/` has the rules for both, and shares no code with the living ones in `skep_manager_swarm::data`.
 //! - **The rise to level 8** turns these records into claims (`conversion.rs`).
 //! - **Causes.** Up to 0.5.0, only a sentence told why a job, a node or a task had ended (`causes.rs`).
 //!
@@ -18,9 +18,8 @@ mod data;
 mod descriptions;
 mod records;
 mod secrets;
-#[cfg(test)]
-mod tests;
 
+pub use data::EarlierView;
 pub(super) use secrets::check_secret;
 
 use super::State;

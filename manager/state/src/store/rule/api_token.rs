@@ -19,17 +19,17 @@ impl State {
     }
 
     /// Returns all API tokens.
-    pub(crate) fn api_tokens(&self) -> impl Iterator<Item = &Arc<ApiToken>> {
+    pub fn api_tokens(&self) -> impl Iterator<Item = &Arc<ApiToken>> {
         self.api_tokens.values()
     }
 
     /// Returns each rule for logins with its token, also if that has expired.
-    pub(crate) fn login_rules(&self) -> impl Iterator<Item = (&Arc<ApiToken>, &Arc<pb::StoredLoginRule>)> {
+    pub fn login_rules(&self) -> impl Iterator<Item = (&Arc<ApiToken>, &Arc<pb::StoredLoginRule>)> {
         self.login_rules.iter().filter_map(|(id, rule)| Some((self.api_token(*id)?, rule)))
     }
 
     /// Returns the logins of a rule, oldest first. Some may have expired.
-    pub(crate) fn logins_of(&self, rule: &str) -> Vec<Arc<ApiToken>> {
+    pub fn logins_of(&self, rule: &str) -> Vec<Arc<ApiToken>> {
         let mut logins: Vec<_> = self.api_tokens().filter(|it| it.rule_name() == Some(rule)).cloned().collect();
         logins.sort_by_key(|it| it.created_at);
         logins
@@ -37,7 +37,7 @@ impl State {
 
     /// Returns the encoded records of the audit log. The records of each kind are in order.
     #[must_use]
-    pub(crate) fn audit_records(&self) -> Vec<Bytes> {
+    pub fn audit_records(&self) -> Vec<Bytes> {
         self.audit.encoded()
     }
 }

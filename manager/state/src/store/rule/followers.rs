@@ -34,7 +34,7 @@ impl State {
     }
 
     /// Returns the follower that has created a preview or is creating it, and the entry of the preview.
-    pub(crate) fn preview(&self, stack: &str) -> Option<(&pb::Follower, &pb::FollowedStack)> {
+    pub fn preview(&self, stack: &str) -> Option<(&pb::Follower, &pb::FollowedStack)> {
         let holds = |entry: &&pb::FollowedStack| {
             entry.stack.eq_ignore_ascii_case(stack)
                 && (!entry.preview_id.is_empty() || entry.state() == FollowState::Deploying)
@@ -62,14 +62,14 @@ impl State {
 
 impl State {
     /// Returns the follower of a stack, also while it creates the stack as a preview.
-    pub(crate) fn follower_of(&self, stack: &str) -> Option<&pb::Follower> {
+    pub fn follower_of(&self, stack: &str) -> Option<&pb::Follower> {
         let own = self.follower(stack).filter(|it| !it.makes_previews()).map(AsRef::as_ref);
         own.or_else(|| Some(self.preview(stack)?.0))
     }
 }
 
 /// Gives routes the login of a follower, if it has one. Returns whether this has changed a route.
-pub(crate) fn put_login(settings: &pb::FollowSpec, routes: &mut [pb::HttpRoute]) -> bool {
+pub fn put_login(settings: &pb::FollowSpec, routes: &mut [pb::HttpRoute]) -> bool {
     let before = routes.to_vec();
     for route in routes.iter_mut() {
         if !settings.basic_auth().is_empty() {

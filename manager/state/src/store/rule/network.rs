@@ -40,7 +40,7 @@ impl State {
 
     /// Returns the name and the settings of the ingress network.
     #[must_use]
-    pub(crate) fn ingress_network(&self) -> Option<(&str, &NetworkContent)> {
+    pub fn ingress_network(&self) -> Option<(&str, &NetworkContent)> {
         self.network(self.objects.ingress?)
     }
 
@@ -49,7 +49,7 @@ impl State {
     /// # Errors
     /// If the network does not exist, or if it would be full after assigning addresses to `planned`
     /// more tasks.
-    pub(crate) fn free_addresses(&self, id: ObjectId, planned: u128) -> Result<u128, NetworkRefusal> {
+    pub fn free_addresses(&self, id: ObjectId, planned: u128) -> Result<u128, NetworkRefusal> {
         let (name, network) = self.network(id).ok_or(NetworkRefusal::Missing(id))?;
         let free = |subnet: &Subnet| {
             let free = subnet.free(self.networks.taken(id, subnet.cidr.addr()));

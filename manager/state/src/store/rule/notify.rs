@@ -12,7 +12,7 @@ use super::check_version;
 
 /// The state of the notifications. `Debug` omits it, because the URL is a credential.
 #[derive(Clone, Default, PartialEq)]
-pub struct NotifyRecord(pub(crate) Arc<pb::NotifyState>);
+pub struct NotifyRecord(pub Arc<pb::NotifyState>);
 
 impl fmt::Debug for NotifyRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -58,7 +58,7 @@ mod tests {
 
     use super::*;
     use crate::fixture::World;
-    use crate::store::fixture::transaction;
+    use crate::fixture::records::transaction;
     use crate::store::{ChangedObjects, StateBuilder, Store};
 
     const URL: &str = "http://chat.test/a";

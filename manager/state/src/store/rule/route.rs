@@ -44,7 +44,10 @@ fn by_host(routes: &[pb::HttpRoute]) -> BTreeMap<&str, Vec<&pb::HttpRoute>> {
 }
 
 /// Checks that the routes of a service can be served beside each other, and beside those of `others`.
-pub(crate) fn check_route_overlap<'a>(
+///
+/// # Errors
+/// If two routes conflict.
+pub fn check_route_overlap<'a>(
     spec: &'a ServiceSpec,
     others: impl Iterator<Item = &'a ServiceSpec>,
 ) -> Result<(), Refusal> {
@@ -77,17 +80,17 @@ fn edge_ports(settings: &pb::EdgeSettings) -> [(u16, PublishMode); 3] {
 
 impl State {
     /// Returns the services that have a route and are not being removed.
-    pub(crate) fn routed_services(&self) -> impl Iterator<Item = &Service> {
+    pub fn routed_services(&self) -> impl Iterator<Item = &Service> {
         self.routed.iter().filter_map(|id| self.service(*id)).map(|service| &**service)
     }
 
     /// Returns the routes of all services that are not being removed.
-    pub(crate) fn routes(&self) -> impl Iterator<Item = (&Service, &pb::HttpRoute)> {
+    pub fn routes(&self) -> impl Iterator<Item = (&Service, &pb::HttpRoute)> {
         self.routed_services().flat_map(|service| service.spec.routes.iter().map(move |route| (service, route)))
     }
 
     /// Returns the settings of the edges.
-    pub(crate) fn edge_settings(&self) -> pb::EdgeSettings {
+    pub fn edge_settings(&self) -> pb::EdgeSettings {
         self.cluster().map(|cluster| cluster.edge.clone()).unwrap_or_default()
     }
 

@@ -35,7 +35,7 @@ impl Store {
 
     /// Retires this manager (stops it permanently) if another manager reports a later epoch with a
     /// valid signed proof. Returns whether the report was accepted.
-    pub(crate) fn accept_epoch_claim(&self, claim: EpochClaim) -> bool {
+    pub fn accept_epoch_claim(&self, claim: EpochClaim) -> bool {
         let EpochClaim { epoch, managers, proof } = claim;
         let is_later = self.is_later(epoch) && self.is_epoch_proven(epoch, &proof);
         if is_later {
@@ -60,7 +60,7 @@ impl Store {
 
     /// Returns whether the node has proven that it holds the state of our cluster.
     #[must_use]
-    pub(crate) fn is_holder(&self, node: NodeId, proof: &str) -> bool {
+    pub fn is_holder(&self, node: NodeId, proof: &str) -> bool {
         self.proves(proof, |cluster| holder_name(cluster, node))
     }
 
@@ -77,7 +77,7 @@ impl Store {
     /// Stores an epoch that a node reported without a signed proof, together with the manager
     /// addresses that the node knows. Returns whether the epoch is later than ours. This manager
     /// keeps running until the epoch is verified: see [`Store::watch_unproven_epoch`].
-    pub(crate) fn set_unproven_epoch(&self, theirs: ClusterEpoch, managers: Vec<String>) -> bool {
+    pub fn set_unproven_epoch(&self, theirs: ClusterEpoch, managers: Vec<String>) -> bool {
         let is_later = self.is_later(theirs);
         if is_later {
             self.inner.unproven_epoch.send_replace(Some((theirs, managers)));
@@ -88,7 +88,7 @@ impl Store {
     /// Returns a receiver for the latest epoch that was reported but not verified. A background
     /// task watches this receiver, and asks the managers of that epoch for a signed proof.
     #[must_use]
-    pub(crate) fn watch_unproven_epoch(&self) -> watch::Receiver<Option<(ClusterEpoch, Vec<String>)>> {
+    pub fn watch_unproven_epoch(&self) -> watch::Receiver<Option<(ClusterEpoch, Vec<String>)>> {
         self.inner.unproven_epoch.subscribe()
     }
 
@@ -96,7 +96,7 @@ impl Store {
     /// the current epoch. Returns whether it was stopped. `node` and `raft_id` identify this
     /// manager. No proof is required while the manager is still joining, because it has no state to
     /// lose.
-    pub(crate) fn accept_removal(&self, node: NodeId, raft_id: u64, proof: &str) -> bool {
+    pub fn accept_removal(&self, node: NodeId, raft_id: u64, proof: &str) -> bool {
         let was_removed = self
             .epoch()
             .is_none_or(|epoch| self.proves(proof, |cluster| removed_manager_name(cluster, epoch, node, raft_id)));

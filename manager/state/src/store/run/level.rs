@@ -6,12 +6,12 @@ use crate::feature::OLDEST;
 
 impl Store {
     /// Returns whether the state is below the oldest level at which this version works.
-    pub(crate) fn awaits_rise(&self) -> bool {
+    pub fn awaits_rise(&self) -> bool {
         self.levels().current.is_some_and(|level| level < OLDEST)
     }
 
     /// Waits until the state has a level at which this version works.
-    pub(crate) async fn until_risen(&self) {
+    pub async fn until_risen(&self) {
         let mut subscription = self.subscribe_to(Topics { cluster: true, ..Topics::NONE });
         while self.awaits_rise() {
             subscription.changed().await;

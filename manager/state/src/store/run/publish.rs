@@ -31,7 +31,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// Returns the minimum time between two updates for one node. With an ingress port or a route, many
 /// changes concern all nodes. Without a pause, their updates could delay the heartbeats, and each node
 /// that then counts as down would be a further change.
-pub(crate) fn update_pause(nodes: usize) -> Duration {
+pub fn update_pause(nodes: usize) -> Duration {
     match u32::try_from(nodes).unwrap_or(u32::MAX) {
         ..PAUSE_FROM_NODES => Duration::ZERO,
         nodes => PAUSE_PER_NODE.saturating_mul(nodes).min(PAUSE_MAX),

@@ -21,8 +21,11 @@ use crate::store::{Change, ProposeError, State, Transaction};
 
 /// Decides on the changes of one caller, and describes them for the audit log. The guard adds an
 /// `Arc<dyn Reviewer>` to the extensions of each request that it admits.
-pub(crate) trait Reviewer: Send + Sync {
-    /// Fails if the caller lacks a right.
+pub trait Reviewer: Send + Sync {
+    /// Checks the changes of a call.
+    ///
+    /// # Errors
+    /// If the caller lacks a right.
     fn check(&self, state: &State, changes: &[Change]) -> Result<(), ProposeError>;
 
     /// Returns all rights that the caller lacks for a deploy.
@@ -47,7 +50,7 @@ impl fmt::Debug for dyn Reviewer {
 /// The reason why a service for users proposes a change without a check of rights and without the
 /// reviewer's audit record.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Exemption {
+pub enum Exemption {
     /// The proof of identity replaces the rights. The transaction has its own audit record.
     Login,
     /// The transaction is itself the audit record of an order to a node.
@@ -68,7 +71,7 @@ pub(crate) enum Exemption {
 
 /// The store of one call. Each of its transactions passes the reviewer of that call.
 #[derive(Clone, Debug)]
-pub(crate) struct CallStore {
+pub struct CallStore {
     store: Store,
     reviewer: Arc<dyn Reviewer>,
 }
@@ -83,22 +86,22 @@ impl Deref for CallStore {
 
 impl CallStore {
     /// Returns the name of the caller.
-    pub(crate) fn author(&self) -> String {
+    pub fn author(&self) -> String {
         self.reviewer.author()
     }
 
     /// Returns the rights of the caller.
-    pub(crate) fn caller_rights(&self) -> &ApiRights {
+    pub fn caller_rights(&self) -> &ApiRights {
         self.reviewer.rights()
     }
 
     /// Returns the stacks to which the caller is limited.
-    pub(crate) fn caller_stacks(&self) -> CallerStacks {
+    pub fn caller_stacks(&self) -> CallerStacks {
         CallerStacks(self.caller_rights().stacks.clone())
     }
 
     /// Returns all rights that the caller lacks for a deploy with these changes.
-    pub(crate) fn missing_rights(&self, changes: &[Change]) -> Vec<pb::StackProblem> {
+    pub fn missing_rights(&self, changes: &[Change]) -> Vec<pb::StackProblem> {
         self.reviewer.problems(&self.read(), changes)
     }
 }
@@ -108,14 +111,14 @@ impl StoreView {
     ///
     /// # Errors
     /// If the guard has not given the request a reviewer.
-    pub(crate) fn for_call<T>(&self, request: &tonic::Request<T>) -> Result<CallStore, CallerError> {
+    pub fn for_call<T>(&self, request: &tonic::Request<T>) -> Result<CallStore, CallerError> {
         let reviewer = request.extensions().get::<Arc<dyn Reviewer>>().ok_or(CallerError::Unreviewed)?;
         let store = Store { view: self.clone(), reviewer: Some(Arc::clone(reviewer)) };
         Ok(CallStore { store, reviewer: Arc::clone(reviewer) })
     }
 
     /// Returns a handle whose proposals pass no reviewer. Use it for one write, and do not keep it.
-    pub(crate) fn unreviewed(&self, _reason: Exemption) -> Store {
+    pub fn unreviewed(&self, _reason: Exemption) -> Store {
         Store { view: self.clone(), reviewer: None }
     }
 }

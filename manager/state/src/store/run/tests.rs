@@ -5,7 +5,7 @@ use std::assert_matches;
 use futures_util::FutureExt;
 
 use super::*;
-use crate::store::fixture::{create, node, node_id, service, service_id, task, task_id, transaction};
+use crate::fixture::records::{create, node, node_id, service, service_id, task, task_id, transaction};
 use crate::store::{Change, ObservedStatus, TaskPlacement, Topics, testing};
 use skep_proto::model::{Moment, TaskState};
 

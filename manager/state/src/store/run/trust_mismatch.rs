@@ -26,7 +26,7 @@ impl Store {
     /// Returns which manager has an outdated root, after a connection or call to another manager
     /// has failed. Returns `None` if the call failed for another reason.
     #[must_use]
-    pub(crate) fn outdated_root(&self, error: &(dyn Error + 'static)) -> Option<OutdatedRoot> {
+    pub fn outdated_root(&self, error: &(dyn Error + 'static)) -> Option<OutdatedRoot> {
         if !is_trust_mismatch(error) {
             return None;
         }
@@ -60,7 +60,7 @@ impl Store {
 
     /// Returns the Raft ids of the managers that answer but have an outdated root.
     #[must_use]
-    pub(crate) fn managers_with_outdated_root(&self) -> BTreeSet<u64> {
+    pub fn managers_with_outdated_root(&self) -> BTreeSet<u64> {
         let trust_mismatch = self.inner.trust_mismatch.lock();
         trust_mismatch.iter().filter(|(_, why)| **why == OutdatedRoot::Theirs).map(|(id, _)| *id).collect()
     }

@@ -17,14 +17,14 @@ pub(super) type TurnQueue = Arc<Mutex<()>>;
 
 /// The place of one stream in the queue.
 #[derive(Debug)]
-pub(crate) struct UpdateTurn {
+pub struct UpdateTurn {
     queue: TurnQueue,
     waiting: Option<AbortOnDropHandle<()>>,
 }
 
 impl StoreView {
     /// Returns the means by which the stream of a node waits for its turns.
-    pub(crate) fn update_turn(&self) -> UpdateTurn {
+    pub fn update_turn(&self) -> UpdateTurn {
         UpdateTurn { queue: Arc::clone(&self.inner.turns), waiting: None }
     }
 }
@@ -32,7 +32,7 @@ impl StoreView {
 impl UpdateTurn {
     /// Joins the queue, unless the stream already waits.
     #[expect(clippy::disallowed_methods, reason = "driver: the handle ends the task")]
-    pub(crate) fn request(&mut self) {
+    pub fn request(&mut self) {
         let queue = Arc::clone(&self.queue);
         // A separate task holds the lock, because nothing polls the stream of a node that does not read.
         let wait = async move {
@@ -43,12 +43,12 @@ impl UpdateTurn {
     }
 
     /// Returns whether the stream has requested a turn that it has not taken yet.
-    pub(crate) fn is_requested(&self) -> bool {
+    pub fn is_requested(&self) -> bool {
         self.waiting.is_some()
     }
 
     /// Waits for the requested turn, or forever if there is none. This method is cancel-safe.
-    pub(crate) async fn take(&mut self) {
+    pub async fn take(&mut self) {
         let Some(waiting) = &mut self.waiting else { return std::future::pending().await };
         // The task fails only when the runtime ends.
         drop(waiting.await);

@@ -26,13 +26,13 @@ impl Store {
     }
 
     /// Stores the periodic report of a node about its services and its disk.
-    pub(crate) fn record_load(&self, node: NodeId, report: &pb::LoadReport, now: Moment) {
+    pub fn record_load(&self, node: NodeId, report: &pb::LoadReport, now: Moment) {
         let state = self.read();
         self.inner.leader_state.write().load.record(&state, node, report, now);
     }
 
     /// Stores the report of a node about a task that is slow to become healthy.
-    pub(crate) fn record_slow_start(&self, node: NodeId, report: &pb::SlowStart) {
+    pub fn record_slow_start(&self, node: NodeId, report: &pb::SlowStart) {
         let state = self.read();
         let changed = self.inner.leader_state.write().notes.note_slow_start(&state, node, report);
         drop(state);

@@ -53,12 +53,18 @@ impl StoreView {
     }
 
     /// Returns the node that has made a call.
-    pub(crate) fn calling_node<T>(&self, request: &tonic::Request<T>) -> Result<NodeId, CallerError> {
+    ///
+    /// # Errors
+    /// If the caller is no node of this cluster.
+    pub fn calling_node<T>(&self, request: &tonic::Request<T>) -> Result<NodeId, CallerError> {
         Ok(Caller::of(request.extensions()).require_node(&self.read())?.node)
     }
 
     /// Checks that a manager has made a call, or a user of its socket.
-    pub(crate) fn require_manager<T>(&self, request: &tonic::Request<T>) -> Result<(), CallerError> {
+    ///
+    /// # Errors
+    /// If the caller is neither.
+    pub fn require_manager<T>(&self, request: &tonic::Request<T>) -> Result<(), CallerError> {
         Caller::of(request.extensions()).require_manager(&self.read())
     }
 
@@ -115,7 +121,7 @@ impl StoreView {
 
     /// Returns the recent changes that users can watch. If you also need the state, lock it first.
     #[must_use]
-    pub(crate) fn change_log(&self) -> watch::Receiver<ChangeLog> {
+    pub fn change_log(&self) -> watch::Receiver<ChangeLog> {
         self.inner.change_log.subscribe()
     }
 
@@ -135,7 +141,7 @@ impl StoreView {
     /// Returns a receiver for the progress of the root certificate rotation. The value is `None` if
     /// no rotation is running, or if this manager is not the leader.
     #[must_use]
-    pub(crate) fn watch_rotation_progress(&self) -> watch::Receiver<Option<RotationProgress>> {
+    pub fn watch_rotation_progress(&self) -> watch::Receiver<Option<RotationProgress>> {
         self.inner.rotation.subscribe()
     }
 

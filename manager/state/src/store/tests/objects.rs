@@ -3,41 +3,10 @@
 use std::assert_matches;
 use std::collections::BTreeMap;
 
-use skep_proto::model::{FileContent, ObjectContent, ObjectId, ObjectKind, ObjectSpec};
+use crate::fixture::objects::{apply, create, spec, state};
+use skep_proto::model::{ObjectId, ObjectKind};
 
-use super::super::fixture::transaction;
-use super::super::{Change, ChangedObjects, Refusal, State, StateBuilder, Store, codec};
-use crate::fixture::World;
-
-pub(super) fn spec(name: &str, kind: ObjectKind) -> Box<ObjectSpec> {
-    let file = FileContent { data: b"data".to_vec().into(), is_template: false };
-    let content = match kind {
-        ObjectKind::Config => ObjectContent::Config(file),
-        ObjectKind::Secret => ObjectContent::Secret(file),
-        ObjectKind::Network => ObjectContent::Network(Default::default()),
-        ObjectKind::Stack => ObjectContent::Stack(Default::default()),
-        ObjectKind::Image => ObjectContent::Image(Default::default()),
-    };
-    Box::new(ObjectSpec { name: name.to_owned(), labels: BTreeMap::new(), content })
-}
-
-pub(super) fn create(id: u128, name: &str, kind: ObjectKind) -> Change {
-    Change::CreateObject { id: ObjectId::new(id), spec: spec(name, kind) }
-}
-
-pub(super) fn state() -> State {
-    let mut world = World::new(1);
-    world.create_cluster(5);
-    world.state
-}
-
-/// Encodes the changes as one transaction of a log entry, decodes it again, and applies it.
-pub(super) fn apply(state: &mut State, changes: Vec<Change>) -> Result<u64, Refusal> {
-    let index = state.index() + 1;
-    let bytes = codec::encode(&[transaction(index, changes)]);
-    let transaction = codec::decode(&bytes).unwrap().remove(0)?;
-    state.apply(index, vec![transaction], &mut ChangedObjects::default()).remove(0)
-}
+use super::super::{Change, Refusal, StateBuilder, Store};
 
 #[test]
 fn two_objects_of_the_same_kind_cannot_have_the_same_name() {

@@ -8,19 +8,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use proptest::sample::Index;
 
-use skep_proto::model::stack::{NAMESPACE_LABEL, stack_of};
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
-    Availability, DesiredState, ManagerStatus, Mode, Moment, NodeId, NodeState, Protocol, PublishMode, Revision,
-    ServiceId, Slot, Task, TaskId, TaskState, TaskStatus,
+    DesiredState, NodeId, Protocol, PublishMode, Revision, ServiceId, Slot, Task, TaskId, TaskState,
 };
 
 use super::super::chunk::{HeadChunks, StateBuilder, tasks};
-use super::super::fixture::{node, node_id, port, service, service_id, spec, status, task, task_id, transaction};
 use super::super::freeze::FrozenId;
-use super::super::{Change, ChangedObjects, NodeUsage, ObservedStatus, State, TaskPlacement, Transaction, codec};
-use crate::api::service_progress::count_tasks;
+use super::super::{ChangedObjects, NodeUsage, State, Transaction, codec};
+use crate::fixture::random::{RandomChange, random_change};
+use crate::fixture::records::transaction;
 
 /// The contents of a state in a form that can be compared: all objects and the results of all
 /// queries.
@@ -122,11 +120,17 @@ fn recounted(state: &State) -> StateContents {
         waiting,
         usage: state.nodes().map(|node| (node.id, used(state, on(node.id)))).collect(),
         by_state: TaskState::ALL.map(|wanted| state.tasks().filter(|task| task.status.state == wanted).count()),
-        running: state.services().map(|it| (it.id, count_tasks(state, it).running)).filter(|it| it.1 > 0).collect(),
+        running: state.services().map(|it| (it.id, running_slots(state, it.id))).filter(|it| it.1 > 0).collect(),
         names: listed().map(|service| (service.spec.name.folded(), service.id)).collect(),
         ports: listed().flat_map(|service| published(service)).collect(),
         host_ports: listed().flat_map(|service| on_nodes(service)).collect(),
     }
+}
+
+fn running_slots(state: &State, service: ServiceId) -> u32 {
+    let has_contact = |task: &Task| task.node.and_then(|id| state.node(id)).is_some_and(|node| node.has_contact());
+    let runs = |task: &&Task| task.desired.is_live() && task.status.state == TaskState::Running && has_contact(task);
+    state.slots(service).filter(|(_, tasks)| tasks.iter().any(runs)).count().try_into().unwrap()
 }
 
 fn awaits_restart(task: &Task) -> bool {
@@ -150,127 +154,6 @@ fn used<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>) -> NodeUsage {
         }
     }
     usage
-}
-
-/// A random change. [`RandomChange::change`] converts it to a [`Change`], using the current
-/// versions from the state. There are only a few ids, so that many changes affect the same object.
-#[derive(Clone, Debug)]
-pub(super) struct RandomChange {
-    kind: usize,
-    node: u128,
-    service: u128,
-    task: u128,
-    number: u16,
-    choice: Index,
-    is_stale: bool,
-}
-
-pub(super) fn random_change() -> impl Strategy<Value = RandomChange> {
-    let ids = (1u128..4, 1u128..4, 1u128..12);
-    (0usize..18, ids, 0u16..4, any::<Index>(), proptest::bool::weighted(0.05)).prop_map(
-        |(kind, (node, service, task), number, choice, is_stale)| RandomChange {
-            kind,
-            node,
-            service,
-            task,
-            number,
-            choice,
-            is_stale,
-        },
-    )
-}
-
-impl RandomChange {
-    pub(super) fn change(&self, state: &State) -> Change {
-        let (node, service, task) = (node_id(self.node), service_id(self.service), task_id(self.task));
-        match self.kind {
-            0 | 1 => self.put_node(state),
-            2 => Change::RemoveNode { node, if_version: self.version(state.node(node).map(|it| it.meta.version)) },
-            3 | 4 => self.set_node(state),
-            5 | 6 => Change::CreateService { service, spec: Box::new(self.service().spec) },
-            7 => Change::UpdateService {
-                service,
-                if_version: self.service_version(state),
-                spec: Box::new(self.service().spec),
-            },
-            8 => Change::RemoveService { service, if_version: self.service_version(state) },
-            9 => {
-                Change::SetServicePorts { service, if_version: self.service_version(state), ports: self.ports(30_000) }
-            }
-            10 | 11 => Change::CreateTask(Box::new(self.task(state))),
-            12 => Change::SetDesired { task, if_version: self.task_version(state), desired: self.desired() },
-            13 | 14 => Change::Assign(vec![TaskPlacement { task, if_version: self.task_version(state), node }; 2]),
-            15 | 16 => Change::Report(vec![self.report(state)]),
-            _ => Change::RemoveTask { task, if_version: self.task_version(state) },
-        }
-    }
-
-    fn version(&self, there: Option<u64>) -> u64 {
-        if self.is_stale { 12_345 } else { there.unwrap_or(0) }
-    }
-
-    fn service_version(&self, state: &State) -> u64 {
-        self.version(state.service(service_id(self.service)).map(|it| it.meta.version))
-    }
-
-    fn task_version(&self, state: &State) -> u64 {
-        self.version(state.task(task_id(self.task)).map(|it| it.meta.version))
-    }
-
-    fn put_node(&self, state: &State) -> Change {
-        let mut put = node(self.node);
-        put.meta.version = self.version(state.node(put.id).map(|it| it.meta.version));
-        put.spec.availability = *self.choice.get(&[Availability::Active, Availability::Active, Availability::Drain]);
-        put.manager = (self.number == 0).then(|| ManagerStatus { raft_id: 7, address: "10.0.0.1:2377".to_owned() });
-        Change::PutNode(Box::new(put))
-    }
-
-    fn set_node(&self, _: &State) -> Change {
-        let state = *self.choice.get(&[NodeState::Ready, NodeState::Ready, NodeState::Down]);
-        Change::SetNodeStatus { node: node_id(self.node), status: status(state), description: None }
-    }
-
-    fn ports(&self, chosen: u16) -> Vec<skep_proto::model::PortConfig> {
-        match self.number {
-            0 => vec![],
-            1 => vec![port(80, chosen, PublishMode::Ingress)],
-            2 => vec![port(80, 8080, PublishMode::Host)],
-            _ => vec![port(80, 9000, PublishMode::Ingress), port(81, 0, PublishMode::Host)],
-        }
-    }
-
-    fn service(&self) -> skep_proto::model::Service {
-        let mode = if self.service == 3 { Mode::Global } else { Mode::Replicated { replicas: 2 } };
-        let mut made = service(self.service, "x");
-        made.spec = spec(["one", "two"][self.choice.index(2)], mode);
-        made.spec.ports = self.ports(0);
-        made.spec.labels.extend((self.node > 1).then(|| (NAMESPACE_LABEL.to_owned(), format!("Stack{}", self.node))));
-        made.spec.task.reservations.nano_cpus = self.number.into();
-        made.spec.task.reservations.memory_bytes = 1 << self.number;
-        made
-    }
-
-    fn task(&self, state: &State) -> Task {
-        let mut made = task(self.task, self.service, u32::from(self.number) + 1);
-        let version = state.service(made.service).map_or(1, |service| service.spec_version);
-        made.spec_version = if self.is_stale { 1 } else { version };
-        if self.service == 3 {
-            made.slot = Slot::Node(node_id(self.node));
-            made.node = Some(node_id(self.node));
-        }
-        made
-    }
-
-    fn desired(&self) -> DesiredState {
-        use DesiredState::{Ready, Remove, Running, Shutdown};
-        *self.choice.get(&[Ready, Running, Shutdown, Remove])
-    }
-
-    fn report(&self, state: &State) -> ObservedStatus {
-        let task = task_id(self.task);
-        let node = state.task(task).and_then(|task| task.node).filter(|_| self.number != 0);
-        ObservedStatus { task, node, status: TaskStatus::new(*self.choice.get(&TaskState::ALL), Moment(7), "reported") }
-    }
 }
 
 fn versions(state: &State) -> BTreeMap<String, u64> {

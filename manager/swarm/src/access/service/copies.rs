@@ -11,11 +11,12 @@ use tonic::{Response, Status};
 
 use super::{AccessService, Parts, Replies, relayed, to_node};
 use crate::access::AccessError;
+use crate::access::SpareImages;
 use crate::access::images::{CopyLimits, permit, permit_spare, sources};
 use crate::access::one_off::next_task;
 use crate::access::spare_images::uses_digest;
-use crate::limits::{IMAGE_COPY_TIME_MAX, TUNNEL_ACCEPT_TIME_MAX};
-use crate::sys;
+use skep_manager_state::limits::{IMAGE_COPY_TIME_MAX, TUNNEL_ACCEPT_TIME_MAX};
+use skep_manager_state::sys;
 
 /// A guard for an image transfer to a node. The transfer counts toward [`CopyLimits`] until the
 /// guard is dropped.

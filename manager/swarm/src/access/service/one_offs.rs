@@ -16,9 +16,9 @@ use super::{AccessService, Replies};
 use crate::access::AccessError;
 use crate::access::one_off::{OneOffError, order, place};
 use crate::access::rules::OwnTask;
-use crate::net::NodeFailure;
-use crate::store::OneOff;
-use crate::sys;
+use skep_manager_state::net::NodeFailure;
+use skep_manager_state::store::OneOff;
+use skep_manager_state::sys;
 
 /// How often the leader checks that the service of a one-off container still exists.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

@@ -9,8 +9,8 @@ use tokio_util::sync::CancellationToken;
 use super::super::rotation::{RotationGoal, RotationPlan, finished, left_behind, plan, rotation_nodes};
 use super::super::token;
 use super::generate_token;
-use crate::store::{Change, Store, Topics, Transaction};
-use crate::sys;
+use skep_manager_state::store::{Change, Store, Topics, Transaction};
+use skep_manager_state::sys;
 
 /// Status message for a node that did not get a new certificate before the rotation ended.
 const LEFT_BEHIND: &str = "left behind when the swarm's root certificate was replaced; it must leave and join again";

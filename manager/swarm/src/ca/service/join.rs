@@ -13,8 +13,8 @@ use super::super::certificate::{Root, Subject, sign_request};
 use super::super::error::CaError;
 use super::super::token::{self, AcceptedToken, return_use};
 use super::{CaService, current_cluster, reply, write};
-use crate::store::{CallStore, Change, ProposeError, Refusal};
-use crate::sys;
+use skep_manager_state::store::{CallStore, Change, ProposeError, Refusal};
+use skep_manager_state::sys;
 
 /// Maximum number of attempts to commit a join or its cancellation. An attempt fails if it races
 /// with another change, such as a duplicate join request or another use of the same token.

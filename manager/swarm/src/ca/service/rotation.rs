@@ -22,10 +22,10 @@ use super::super::error::CaError;
 use super::super::root;
 use super::super::run::generate_root;
 use super::{current_cluster, write};
-use crate::caller::validity;
-use crate::limits::WAITING_NODES_SHOWN_MAX;
-use crate::store::{CallStore, Change, RotationProgress, State, StoreView};
-use crate::sys;
+use skep_manager_state::caller::validity;
+use skep_manager_state::limits::WAITING_NODES_SHOWN_MAX;
+use skep_manager_state::store::{CallStore, Change, RotationProgress, State, StoreView};
+use skep_manager_state::sys;
 
 /// Maximum time between two progress messages to a caller that watches the rotation.
 const REFRESH: Duration = Duration::from_secs(1);
@@ -39,12 +39,13 @@ enum WatchPhase {
 
 /// The gRPC service `Authority`.
 #[derive(Clone, Debug)]
-pub(crate) struct AuthorityService {
+pub struct AuthorityService {
     store: StoreView,
 }
 
 impl AuthorityService {
-    pub(crate) fn new(store: StoreView) -> Self {
+    /// Creates the service of a manager.
+    pub fn new(store: StoreView) -> Self {
         Self { store }
     }
 

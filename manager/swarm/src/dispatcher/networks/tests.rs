@@ -7,7 +7,7 @@ use skep_proto::model::{DesiredState, NodeState, PublishMode, TaskState};
 use super::*;
 use crate::fixture::network::{create_encrypted, create_ingress};
 use crate::fixture::{World, node_id, port};
-use crate::store::SMALL_SWARM_MAX;
+use skep_manager_state::store::SMALL_SWARM_MAX;
 
 /// Returns a short description of each change in the node's next update.
 fn news(sent: &mut SentNetworks, node: u32, world: &World) -> Vec<String> {

@@ -79,7 +79,7 @@ fn shorter_heartbeat_period_does_not_mark_nodes_as_down() {
     for (node, heartbeat) in [(1, 10), (2, 1)] {
         let mut cluster = skep_proto::model::Cluster::clone(world.state.cluster().unwrap());
         cluster.spec.heartbeat = SECOND * heartbeat;
-        world.apply(vec![crate::store::Change::PutCluster(Box::new(cluster))]);
+        world.apply(vec![skep_manager_state::store::Change::PutCluster(Box::new(cluster))]);
         let changes = ChangedObjects { cluster: true, ..ChangedObjects::default() };
         assert!(monitor.handle_changes(&world.state, world.now, &changes).is_empty());
         let address = String::new();

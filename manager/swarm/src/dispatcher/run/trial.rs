@@ -9,7 +9,7 @@ use super::*;
 use crate::fixture::run::test_bed::{OWN, TestBed};
 use crate::fixture::run::trial::Trial;
 use crate::fixture::{node_id, replicated};
-use crate::store::ObservedStatus;
+use skep_manager_state::store::ObservedStatus;
 
 /// The agent of node 1, which runs one task. The agent reports this task in every session until the
 /// report is acknowledged.

@@ -17,8 +17,8 @@ use super::super::rate_limiter::price;
 use super::super::registry::{SessionHandle, end_session_because};
 use super::super::session::EarlierSession;
 use super::{AgentStream, Outgoing, send_end};
-use crate::limits::{HELLO_TIME_MAX, NAME_BYTES_MAX};
-use crate::sys;
+use skep_manager_state::limits::{HELLO_TIME_MAX, NAME_BYTES_MAX};
+use skep_manager_state::sys;
 
 /// Time between two looks at the session of another machine.
 const LOOK_EVERY: Duration = Duration::from_millis(20);

@@ -10,7 +10,7 @@ use super::super::absence::{ended_tasks, running_tasks};
 use super::super::admission::StreamAdmission;
 use super::super::batch::PendingWrite;
 use super::Dispatcher;
-use crate::caller::Caller;
+use skep_manager_state::caller::Caller;
 
 #[tonic::async_trait]
 impl pb::keeper_server::Keeper for Dispatcher {

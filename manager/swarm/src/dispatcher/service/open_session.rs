@@ -24,9 +24,9 @@ use super::super::registry::SessionHandle;
 use super::super::session::{EarlierSession, SessionAction, SessionQueue, say, with_timestamps};
 use super::super::settings::SessionSettings;
 use super::{AgentStream, Dispatcher, Outgoing, TermChannels, with_epoch_proof, with_removal_proof};
-use crate::limits::REFUSAL_PRICE;
-use crate::store::{ChangedTasks, UpdateTurn, Watch};
-use crate::sys::{self, Clock};
+use skep_manager_state::limits::REFUSAL_PRICE;
+use skep_manager_state::store::{ChangedTasks, UpdateTurn, Watch};
+use skep_manager_state::sys::{self, Clock};
 
 /// Timeout for sending the session's final message.
 const END_TIME_MAX: Duration = Duration::from_secs(1);

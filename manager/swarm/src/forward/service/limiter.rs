@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use skep_proto::model::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
-use crate::limits::{WORKER_REQUESTS_MAX, WORKER_REQUESTS_PER_NODE_MAX};
+use skep_manager_state::limits::{WORKER_REQUESTS_MAX, WORKER_REQUESTS_PER_NODE_MAX};
 
 /// Limits concurrent request reads, both per node and in total.
 #[derive(Debug)]

@@ -6,9 +6,9 @@ use tonic::body::Body;
 
 use super::super::error::{ForwardError, old_nodes};
 use super::read_whole;
-use crate::feature;
-use crate::limits::REQUEST_BYTES_MAX;
-use crate::store::Store;
+use skep_manager_state::feature;
+use skep_manager_state::limits::REQUEST_BYTES_MAX;
+use skep_manager_state::store::Store;
 
 /// Returns the body of a call, unless it has one of `fields` while the swarm is below the newest level.
 pub(super) async fn check(store: &Store, fields: Option<NewFields>, body: Body) -> Result<Body, ForwardError> {
@@ -31,9 +31,9 @@ mod tests {
     use skep_proto::pb;
 
     use super::*;
-    use crate::feature::{NEWEST, OLDEST};
     use crate::fixture::World;
-    use crate::store::Change;
+    use skep_manager_state::feature::{NEWEST, OLDEST};
+    use skep_manager_state::store::Change;
 
     /// Returns the store of a swarm whose second node runs the last release.
     fn store_at(feature_level: FeatureLevel) -> Store {

@@ -1,9 +1,9 @@
 use skep_proto::model::NodeSpec;
 
 use super::*;
-use crate::group::MemberView;
-use crate::store::ChangedObjects;
-use crate::store::fixture::{node, transaction};
+use crate::fixture::records::{node, transaction};
+use skep_manager_state::group::MemberView;
+use skep_manager_state::store::ChangedObjects;
 
 /// Creates a node with the given number and desired role. If a Raft id is given, the node is
 /// already a manager.

@@ -7,9 +7,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::super::feature_level::next_level;
-use crate::store::{Change, ProposeError, Store, Topics, Transaction};
-use crate::sys;
-use crate::sys::Consensus;
+use skep_manager_state::store::{Change, ProposeError, Store, Topics, Transaction};
+use skep_manager_state::sys;
+use skep_manager_state::sys::Consensus;
 
 /// Delay before a failed proposal is retried.
 const RETRY: Duration = Duration::from_secs(1);

@@ -11,10 +11,10 @@ use skep_proto::pb::membership_client::MembershipClient;
 use tokio_util::sync::CancellationToken;
 
 use super::super::former_managers::{CallSchedule, EpochRelation};
-use crate::net::Dialer;
-use crate::proof::{Claim, proof};
-use crate::store::{Change, EpochClaim, State, Store, Topics, Transaction};
-use crate::sys;
+use skep_manager_state::net::Dialer;
+use skep_manager_state::proof::{Claim, proof};
+use skep_manager_state::store::{Change, EpochClaim, State, Store, Topics, Transaction};
+use skep_manager_state::sys;
 
 /// Maximum time to wait for the answer of a former manager.
 const CALL_TIME_MAX: Duration = Duration::from_secs(3);

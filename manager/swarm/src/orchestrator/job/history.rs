@@ -5,7 +5,7 @@ use skep_proto::model::{ClusterSpec, DesiredState, JobRun, JobStatus, Slot, Task
 
 use super::super::plan::{PlanDraft, stop_task};
 use super::super::view::{PlannerView, SlotTasks};
-use crate::store::Change;
+use skep_manager_state::store::Change;
 
 /// Stops and deletes the tasks that are not needed by any run of the job.
 pub(super) fn clean_up(view: &PlannerView<'_>, status: &JobStatus, slots: &[SlotTasks<'_>], draft: &mut PlanDraft) {

@@ -18,7 +18,7 @@
 //!   stores the next scheduled time.
 //!
 //! **Cost.** During a large run, a plan skips the slots that have succeeded
-//! ([`crate::store::JobIndex`]). So the planning time does not grow with the number of completed
+//! ([`skep_manager_state::store::JobIndex`]). So the planning time does not grow with the number of completed
 //! tasks. If a skipped slot exceeds the task history limit, the slot is cleaned up after the run.
 //!
 //! **Lost nodes.** The managers cannot know whether a task on a lost node has finished its work. So

@@ -6,7 +6,7 @@ use super::super::plan::{PlanDraft, SuccessorOptions, stop_task};
 use super::super::restart::{self, RestartDecision};
 use super::super::view::{NodeFit, PlannerView, SlotTasks};
 use super::super::{drain, slot};
-use crate::store::Change;
+use skep_manager_state::store::Change;
 
 /// One slot in one run of a job.
 #[derive(Clone, Copy, Debug)]

@@ -14,7 +14,7 @@ use super::super::slot;
 use super::super::view::{PlannerView, SlotTasks};
 use super::history;
 use super::run_slot::{RunSlot, RunSlotState, RunVersion};
-use crate::store::{Change, JobIndex};
+use skep_manager_state::store::{Change, JobIndex};
 
 /// Maximum number of failures that are counted in one plan. These failures are written in one
 /// transaction, which must fit into a proposal. The next plan counts the remaining failures.

@@ -2,9 +2,9 @@
 
 use skep_proto::model::{Availability, DesiredState, NodeState, ServiceId, Slot, Task, TaskState};
 
-use crate::api::service_progress::service_progress;
 use crate::fixture::{World, replicated};
-use crate::store::LeaderState;
+use crate::requests::service_progress::service_progress;
+use skep_manager_state::store::LeaderState;
 
 const SERVES: (DesiredState, TaskState) = (DesiredState::Running, TaskState::Running);
 

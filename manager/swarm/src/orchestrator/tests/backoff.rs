@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use skep_proto::model::{NodeState, ServiceId, TaskState};
 
-use crate::api::rollout::next_step;
 use crate::fixture::{World, replicated};
+use crate::requests::rollout::next_step;
 
 /// Lets the task of slot 1 run for some seconds, ends it, and waits until its successor runs.
 /// Returns the restart delay in seconds, or `None` if there is no successor.

@@ -9,8 +9,8 @@ use skep_proto::model::{
     Availability, DataKind, Mode, Mount, MountKind, NodeState, ServiceId, ServiceName, ServiceSpec, TaskState,
 };
 
-use crate::api::service_progress::{placement_reason, warnings};
 use crate::fixture::{World, replicated};
+use crate::requests::service_progress::{placement_reason, service_warnings};
 
 const NODES: u32 = 9;
 
@@ -68,7 +68,7 @@ impl World {
     }
 
     fn warnings_of(&self, service: ServiceId) -> String {
-        warnings(&self.state, self.service(service)).join("\n")
+        service_warnings(&self.state, self.service(service)).join("\n")
     }
 }
 

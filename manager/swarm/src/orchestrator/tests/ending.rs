@@ -7,9 +7,9 @@ use skep_proto::model::{
 };
 
 use super::failure::{SECOND, image, reacting};
-use crate::api::service_progress::service_progress;
 use crate::fixture::World;
-use crate::store::LeaderState;
+use crate::requests::service_progress::service_progress;
+use skep_manager_state::store::LeaderState;
 
 impl World {
     /// Runs the cluster until the rollout has converged or failed, and returns the seconds until

@@ -7,10 +7,10 @@ use skep_proto::model::{
     TaskState, UpdateConfig, UpdateState, UpdateStatus,
 };
 
-use crate::api::rollout;
-use crate::api::service_progress::service_progress;
 use crate::fixture::{World, replicated};
-use crate::store::LeaderState;
+use crate::requests::rollout;
+use crate::requests::service_progress::service_progress;
+use skep_manager_state::store::LeaderState;
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
@@ -173,11 +173,9 @@ fn update_is_not_rolled_back_if_an_added_replica_cannot_be_scheduled() {
         for slot in [1, 2] {
             let task = world.head(service, slot);
             let (id, if_version, node) = (task.id, task.meta.version, crate::fixture::node_id(slot));
-            world.apply(vec![crate::store::Change::Assign(vec![crate::store::TaskPlacement {
-                task: id,
-                if_version,
-                node,
-            }])]);
+            world.apply(vec![skep_manager_state::store::Change::Assign(vec![
+                skep_manager_state::store::TaskPlacement { task: id, if_version, node },
+            ])]);
         }
         world.wait(SECOND);
     }
@@ -263,7 +261,12 @@ fn scale_up_during_a_failed_update_uses_the_last_working_spec() {
     world.update(service, image("bad"));
     world.run_for(service, 3, is_bad);
     let if_version = world.service(service).meta.version;
-    world.apply(vec![crate::store::Change::ScaleService { service, if_version, replicas: 3, reason: String::new() }]);
+    world.apply(vec![skep_manager_state::store::Change::ScaleService {
+        service,
+        if_version,
+        replicas: 3,
+        reason: String::new(),
+    }]);
     world.settle(service);
     assert_eq!((world.serving_image(service, "good"), world.update_status(service).state), (3, UpdateState::Paused));
 }

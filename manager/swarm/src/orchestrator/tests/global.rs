@@ -5,9 +5,9 @@ use skep_proto::model::{
 };
 
 use super::super::work_queue::WorkQueue;
-use crate::api::service_progress::{service_progress, warnings};
 use crate::fixture::{World, node_id, replicated, spec};
-use crate::store::LeaderState;
+use crate::requests::service_progress::{service_progress, service_warnings};
+use skep_manager_state::store::LeaderState;
 
 fn nodes(world: &World, service: ServiceId) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> = world.running(service).iter().filter_map(|task| task.node).collect();
@@ -141,17 +141,17 @@ fn global_service_follows_the_service_to_which_it_has_an_affinity() {
     queue.add_changes(&world.state, &world.changed, Moment(0));
     assert!(std::iter::from_fn(|| queue.pop()).any(|service| service == helper));
     assert!(converges(&mut world, helper));
-    assert_eq!((nodes(&world, helper).len(), warnings(&world.state, world.service(helper))), (3, Vec::new()));
+    assert_eq!((nodes(&world, helper).len(), service_warnings(&world.state, world.service(helper))), (3, Vec::new()));
 
     world.update(web, |spec| spec.mode = Mode::Replicated { replicas: 0 });
     world.settle_with_scheduler(web);
     assert!(converges(&mut world, helper));
     assert_eq!(nodes(&world, helper).len(), 3, "running tasks stay");
     world.update(helper, |spec| spec.task.force_update += 1);
-    assert!(warnings(&world.state, world.service(helper)).concat().starts_with("an update or a crash leaves"));
+    assert!(service_warnings(&world.state, world.service(helper)).concat().starts_with("an update or a crash leaves"));
     assert!(converges(&mut world, helper));
     assert_eq!(nodes(&world, helper), []);
-    let warning = warnings(&world.state, world.service(helper)).concat();
+    let warning = service_warnings(&world.state, world.service(helper)).concat();
     assert!(warning.contains("for example node n1, which has no task of web"), "{warning}");
 }
 

@@ -12,8 +12,8 @@ use skep_proto::model::{
 use super::super::job::read_slots;
 use super::super::plan::plan;
 use super::super::view::PlannerView;
-use crate::api::service_progress::JobCount;
 use crate::fixture::{World, node_id, spec};
+use crate::requests::service_progress::JobCount;
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -9,7 +9,7 @@ use skep_proto::model::{
 };
 
 use crate::fixture::{World, node_id, port, replicated};
-use crate::store::{Change, TaskPlacement};
+use skep_manager_state::store::{Change, TaskPlacement};
 
 const SECOND: Duration = Duration::from_secs(1);
 

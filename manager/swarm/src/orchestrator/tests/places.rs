@@ -11,7 +11,7 @@ use skep_proto::model::{
 
 use crate::fixture::{World, node_id, port, replicated, update_without_monitoring};
 use crate::orchestrator::{TaskPlan, plan};
-use crate::store::{Change, TaskPlacement};
+use skep_manager_state::store::{Change, TaskPlacement};
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use skep_proto::model::{Availability, MinAvailable, RestartCondition, ServiceId, ServiceName, ServiceSpec, TaskState};
 
-use crate::api::rollout;
 use crate::fixture::{World, replicated};
+use crate::requests::rollout;
 
 fn cluster(nodes: u32) -> World {
     let mut world = World::new(nodes);

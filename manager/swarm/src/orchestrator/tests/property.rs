@@ -8,8 +8,8 @@ use skep_proto::model::{
     TaskState, UpdateState,
 };
 
-use crate::api::rollout;
 use crate::fixture::{World, node_id, spec};
+use crate::requests::rollout;
 
 /// An event that affects a service.
 #[derive(Clone, Debug)]

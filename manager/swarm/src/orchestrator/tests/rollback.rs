@@ -5,8 +5,8 @@ use skep_proto::model::{
 };
 
 use super::failure::{image, is_bad, reacting};
-use crate::api::rollout;
 use crate::fixture::{World, port, replicated};
+use crate::requests::rollout;
 
 fn roll_back(world: &mut World, service: ServiceId, to: Option<u64>) {
     world.apply(vec![rollout::rollback(world.service(service), to).unwrap()]);

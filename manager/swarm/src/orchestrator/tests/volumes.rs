@@ -8,10 +8,11 @@ use skep_proto::model::{
     TaskState,
 };
 
-use crate::api::service_progress::placement_reason;
 use crate::fixture::{World, replicated};
+use crate::requests::service_progress::placement_reason;
 use crate::scheduler::Scheduler;
-use crate::store::LeaderState;
+use crate::waits::TaskWaits;
+use skep_manager_state::store::LeaderState;
 
 /// Starts a service with a volume for each slot, in a cluster that keeps no task history.
 fn start(replicas: u32, move_after: Option<Duration>) -> (World, ServiceId) {
@@ -78,7 +79,7 @@ fn returned_task_stays_during_a_paused_update() {
     let (mut world, service) = start(1, None);
     let (node, old) = (world.first_node(service), world.head(service, 1).id);
     world.update(service, |spec| spec.task.force_update += 1);
-    world.apply(vec![crate::api::rollout::pause(&world.state, world.service(service), world.now).unwrap()]);
+    world.apply(vec![crate::requests::rollout::pause(&world.state, world.service(service), world.now).unwrap()]);
     for state in [NodeState::Down, NodeState::Ready] {
         world.set_node_state(node, state);
         world.plan_all(service);

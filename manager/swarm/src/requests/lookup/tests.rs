@@ -1,10 +1,9 @@
 use std::assert_matches;
 
-use skep_proto::model::{DownCause, NodeState, NodeStatus, ServiceName, ServiceSpec};
+use skep_proto::model::{DownCause, NodeState, NodeStatus};
 
 use super::*;
 use crate::fixture::{World, node_id, replicated};
-use crate::store::{Change, Transaction};
 
 #[test]
 fn service_lookup_accepts_a_name_an_id_or_an_id_prefix() {
@@ -30,20 +29,6 @@ fn short_name_does_not_select_the_object_whose_id_begins_with_it() {
         ];
         assert_eq!(found, [length >= 4; 3], "{length} characters");
     }
-}
-
-#[test]
-fn word_that_is_or_was_a_name_selects_no_other_service() {
-    let mut world = World::new(1);
-    world.create_cluster(5);
-    let word = world.create(replicated(1)).to_string()[..4].to_owned();
-    let namesake = world.create(ServiceSpec { name: ServiceName::new(&word).unwrap(), ..replicated(0) });
-    assert_eq!(service(&world.state, &word).unwrap().id, namesake);
-    let removal = Change::RemoveService { service: namesake, if_version: world.service(namesake).meta.version };
-    let mut transaction = Transaction { changes: vec![removal], at: world.now };
-    transaction.changes.push(crate::guard::leader_record(&world.state, "RemoveService", &transaction));
-    world.commit(&[transaction]);
-    assert_matches!(service(&world.state, &word), Err(LookupError::None { .. }));
 }
 
 #[test]

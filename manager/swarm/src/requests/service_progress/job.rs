@@ -1,10 +1,11 @@
 //! Reports the progress of a job.
 
+use crate::fit::NodeFit;
 use skep_proto::model::{JobRun, JobStatus, Mode, RunState, Service, Slot, Task, TaskState};
 use skep_proto::pb;
 
 use super::{SLOTS_SHOWN_MAX, ServiceProgressBuilder, is_running, to_u32};
-use crate::store::{LeaderState, State};
+use skep_manager_state::store::{LeaderState, State};
 
 /// Task counts for the runs of a job. They are computed from the tasks, not read from the stored
 /// status.

@@ -5,7 +5,7 @@ use skep_proto::model::{DesiredState, Mode, Service, Task, TaskFailure, TaskStat
 use skep_proto::pb;
 
 use super::{failure_progress, is_on_lost_node, is_running, to_u32};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// A slot counts as failed when nodes have rejected this many of its tasks. Fewer rejections are
 /// tolerated, because another node may still accept the slot's task.

@@ -6,17 +6,17 @@ use skep_proto::model::{Moment, Service, Task, TaskFailure, TaskState, UpdateSta
 use skep_proto::pb;
 
 use super::{failure_progress, has_contact};
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Returns whether the task was started because its predecessor has failed.
-pub(crate) fn follows_failure(task: &Task) -> bool {
+pub fn follows_failure(task: &Task) -> bool {
     task.failures.in_a_row > 0
 }
 
 /// Corrects the progress of a service for a client that has waited since `since`. A task that follows a
 /// failure must last for the monitor time. If it starts during the wait and ends sooner, the service has
 /// failed. Returns the time at which the result changes by itself.
-pub(crate) fn watch_restarts(
+pub fn watch_restarts(
     state: &State,
     service: &Service,
     progress: &mut pb::ServiceProgress,

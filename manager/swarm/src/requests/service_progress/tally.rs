@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skep_proto::model::{RestartCondition, Service, ServiceId, Task, TaskState};
 
 use super::{JobCount, TaskCount, data, desired, task_progress, to_u32};
-use crate::store::{LeaderState, State};
+use skep_manager_state::store::{LeaderState, State};
 
 /// A service with the numbers of its tasks.
 #[derive(Clone, Debug)]

@@ -1,9 +1,9 @@
 use skep_proto::model::{Affinity, Availability, Constraint, Mount, TaskId, TaskStatus, UpdateStatus};
 
 use super::*;
-use crate::api::service_progress::warnings;
 use crate::fixture::{World, node_id, replicated, spec};
-use crate::store::{Change, ObservedStatus};
+use crate::requests::service_progress::service_warnings;
+use skep_manager_state::store::{Change, ObservedStatus};
 
 /// Returns the progress of a service after its newest tasks have run for the monitor time.
 fn progress_of(world: &World, service: ServiceId) -> pb::ServiceProgress {
@@ -64,8 +64,8 @@ fn global_service_without_a_suitable_node_causes_a_warning() {
     let key = "node.platform.os".to_owned();
     global.task.placement.constraints = vec![Constraint::new(&key, true, "notreal")];
     let idle = world.create(global);
-    assert!(warnings(&world.state, world.service(fits)).is_empty());
-    let warning = warnings(&world.state, world.service(idle)).concat();
+    assert!(service_warnings(&world.state, world.service(fits)).is_empty());
+    let warning = service_warnings(&world.state, world.service(idle)).concat();
     assert!(warning.contains("none of the 2 nodes that take tasks satisfies its constraints"), "{warning}");
     let mut foreign = spec(Mode::Global);
     foreign.task.placement.platforms = vec!["linux/riscv64".parse().unwrap()];
@@ -91,7 +91,7 @@ fn affinity_to_an_unknown_service_causes_a_warning() {
     spec.task.placement.affinities = vec![rule(world.service(other).spec.name.to_string()), rule("typo".to_owned())];
     spec.name = skep_proto::model::ServiceName::new("avoids").unwrap();
     let service = world.create(spec);
-    let found = warnings(&world.state, world.service(service));
+    let found = service_warnings(&world.state, world.service(service));
     assert!(matches!(&found[..], [only] if only.contains("anti-affinity to typo")), "{found:?}");
 }
 

@@ -1,20 +1,20 @@
 //! Warns about placement rules that probably do not work as the user expects.
 
 use crate::data::warnings::data_warnings;
+use crate::fit::NodeFit;
 use skep_proto::model::settings::TimeSetting;
-use skep_proto::model::stack::SLEEP_LABEL;
 use skep_proto::model::{Node, Service, ServiceSpec};
 
-use crate::store::State;
+use skep_manager_state::store::State;
 
 /// Returns the warnings that do not depend on other services. A deploy shows only these, because it
 /// may create the other services at the same time.
-pub(crate) fn spec_warnings(state: &State, spec: &ServiceSpec) -> impl Iterator<Item = String> + use<> {
+pub fn spec_warnings(state: &State, spec: &ServiceSpec) -> impl Iterator<Item = String> + use<> {
     no_node_warning(state, spec).into_iter().chain(moved_volume_warning(spec)).chain(socket_warning(spec))
 }
 
 /// Returns `false` if a service with this spec has no warnings in any state of the cluster.
-pub(crate) fn can_have_warnings(spec: &ServiceSpec) -> bool {
+pub fn can_have_warnings(spec: &ServiceSpec) -> bool {
     spec.settings().sleep() != TimeSetting::Absent
         || socket_warning(spec).is_some()
         || spec.mode.is_global()
@@ -24,7 +24,7 @@ pub(crate) fn can_have_warnings(spec: &ServiceSpec) -> bool {
 
 /// Returns a warning if affinities leave a global service without tasks, or some of its tasks without
 /// a successor.
-pub(crate) fn affinity_warning(state: &State, service: &Service) -> Option<String> {
+pub fn affinity_warning(state: &State, service: &Service) -> Option<String> {
     let (name, placement) = (&service.spec.name, &service.spec.task.placement);
     let mut rules = state.neighbors(service, placement);
     rules.retain(|rule| !rule.is_soft);
@@ -51,7 +51,7 @@ pub(crate) fn affinity_warning(state: &State, service: &Service) -> Option<Strin
 }
 
 /// Returns a warning if a confined global service leaves out a node.
-pub(crate) fn confinement_warning(state: &State, service: &Service) -> Option<String> {
+pub fn confinement_warning(state: &State, service: &Service) -> Option<String> {
     let spec = Some(&service.spec).filter(|spec| spec.mode.is_global() && spec.task.is_confined())?;
     let mut allowed = state.nodes().filter(|node| node.accepts_tasks() && spec.task.placement.allows(node));
     let node = allowed.find(|node| !state.can_confine(service, skep_proto::model::Slot::Node(node.id), node))?;

@@ -5,8 +5,9 @@ use skep_proto::model::{Availability, Constraint, Mode, Node, NodeRole, NodeStat
 
 use super::super::filter::{Rejection, TaskRequirements};
 use super::super::node_set::NodeSet;
-use crate::feature::{NEWEST, OLDEST};
+use crate::fit::NodeFit;
 use crate::fixture::{World, node_id, port, replicated, spec};
+use skep_manager_state::feature::{NEWEST, OLDEST};
 
 fn cpus(count: u64) -> ServiceSpec {
     let mut spec = replicated(1);

@@ -1,6 +1,7 @@
 //! Tests of the placements and of the explanations for waiting tasks.
 
 mod filter;
+mod networks;
 mod property;
 mod rules;
 mod spread;
@@ -11,7 +12,7 @@ use skep_proto::model::{ServiceId, Slot, Task};
 
 use super::plan::{SchedulePlan, plan};
 use crate::fixture::{World, node_id, pending};
-use crate::store::{Change, TaskPlacement};
+use skep_manager_state::store::{Change, TaskPlacement};
 
 impl World {
     /// Creates `count` more tasks of a replicated service.

@@ -7,10 +7,10 @@ use skep_proto::model::{
     PublishMode, Slot, TaskId, TaskState,
 };
 
-use super::super::fixture::transaction;
-use super::super::{Change, ChangedObjects, State, StateBuilder, Store};
 use crate::fixture::network::{create_ingress, create_network};
+use crate::fixture::records::transaction;
 use crate::fixture::{World, node_id, nodes, port};
+use skep_manager_state::store::{Change, ChangedObjects, State, StateBuilder, Store};
 
 /// Applies changes that must be refused, and returns the message.
 fn refusal(world: &mut World, changes: Vec<Change>) -> String {

@@ -11,7 +11,7 @@ use skep_proto::model::{
 use super::super::preempt::SEARCHED_TASKS_MAX;
 use crate::fixture::{World, node_id, pending, port, replicated};
 use crate::scheduler::PLACED_MAX;
-use crate::store::Change;
+use skep_manager_state::store::Change;
 
 const CPU: u64 = 1_000_000_000;
 

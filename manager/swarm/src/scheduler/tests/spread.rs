@@ -7,7 +7,7 @@ use skep_proto::model::{Availability, ServiceName, ServiceSpec, Slot, TaskState}
 
 use crate::fixture::{World, node_id, pending, replicated};
 use crate::scheduler::PLACED_MAX;
-use crate::store::Change;
+use skep_manager_state::store::Change;
 
 fn named(name: &str) -> ServiceSpec {
     ServiceSpec { name: ServiceName::new(name).unwrap(), ..replicated(1) }

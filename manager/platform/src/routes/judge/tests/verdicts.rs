@@ -9,9 +9,10 @@ use super::verdict_table::TABLE;
 use super::{Shop, start_task};
 use crate::fixture::node_id;
 use crate::releases::Finding;
+use crate::releases::Trials;
 use crate::routes::judge::scope::ReleaseScope;
 use crate::routes::judge::trial::TrialOrders;
-use crate::store::Release;
+use skep_manager_state::store::Release;
 
 const STEP: Duration = Duration::from_millis(100);
 

@@ -326,7 +326,8 @@ fn plan_says_whether_replicas_share_their_files() {
         (routed(spread(web(2))), "visitors of service a_web will see different files"),
     ] {
         let (swarm, _) = Swarm::with_stack(&[web(1)]);
-        let warnings = crate::data::warnings::data_warnings(&swarm.world.state, (swarm.named("a_web"), &next), &[]);
+        let warnings =
+            skep_manager_swarm::data::warnings::data_warnings(&swarm.world.state, (swarm.named("a_web"), &next), &[]);
         assert!(warnings.concat().contains(words), "{warnings:?}");
     }
 }
@@ -390,6 +391,7 @@ fn plan_does_not_say_that_replicas_on_several_nodes_share_the_only_filled_copy()
     swarm.put(first, "media", DataContent::Filled);
     swarm.put(second, "media", DataContent::Empty);
     swarm.report();
-    let warnings = crate::data::warnings::data_warnings(&swarm.world.state, (service, &web(3)), &[]).concat();
+    let warnings =
+        skep_manager_swarm::data::warnings::data_warnings(&swarm.world.state, (service, &web(3)), &[]).concat();
     assert!(warnings.contains("volume media") && !warnings.contains("so they run there"), "{warnings}");
 }

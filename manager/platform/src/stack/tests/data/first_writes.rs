@@ -1,7 +1,8 @@
 //! Tests of replicas that write their first file while they are replaced.
 
 use super::*;
-use crate::balance;
+use skep_manager_swarm::balance;
+use skep_manager_swarm::data::LeftFiles;
 
 type Trigger = fn(&mut Swarm, ServiceId);
 

@@ -1,6 +1,7 @@
 //! Tests that the claims carry the hostname of a replica.
 
 use super::*;
+use skep_manager_swarm::data::KeptHostnames;
 
 const FIRST: TaskId = TaskId::new(77);
 

@@ -1,6 +1,7 @@
 //! Tests the data in a `VOLUME` of an image.
 
 use super::*;
+use skep_manager_swarm::data::DataIdentities;
 
 #[test]
 fn single_replica_waits_for_the_volume_of_its_image_until_it_may_start_empty() {

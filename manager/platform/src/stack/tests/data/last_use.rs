@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::guard::leader_record;
-use crate::store::{ClaimUpdate, DataClaim, Transaction};
+use skep_manager_state::store::{ClaimUpdate, DataClaim, Transaction};
+use skep_manager_swarm::data::LastUses;
 
 /// Each combination of two choices.
 const CASES: [(bool, bool); 4] = [(false, false), (false, true), (true, false), (true, true)];

@@ -2,8 +2,8 @@
 
 use skep_proto::model::{Mount, ServiceSpec};
 
-use crate::data::overlap::new_overlap;
 use crate::fixture::replicated;
+use skep_manager_swarm::data::overlap::new_overlap;
 
 fn spec(image: &str, mount: &str, replicas: u32) -> ServiceSpec {
     let (source, target) = mount.split_once(':').unwrap();

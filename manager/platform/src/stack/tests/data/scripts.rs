@@ -3,16 +3,17 @@
 //! The cluster has the nodes `n1` to `n3`. [`DataScript::execute`] lists the commands, and [`with_options`] the options
 //! of a service. In the output, `+` marks a new fact, `~` a changed one, and `-` one that has ended.
 
+use skep_manager_swarm::data::LeftFiles;
 use skep_proto::model::data::source_text;
 
 use super::*;
-use crate::api::service_progress::warnings;
 use crate::fixture::run::script::check_script;
-use crate::store::DataClaim;
+use skep_manager_state::store::DataClaim;
+use skep_manager_swarm::requests::service_progress::service_warnings;
 
 fn check(name: &str) {
     let mut script = DataScript::new();
-    check_script(&format!("data/tests/scripts/{name}.txt"), |words| script.run(words));
+    check_script(&format!("stack/tests/data/scripts/{name}.txt"), |words| script.run(words));
 }
 
 #[test]
@@ -338,7 +339,7 @@ impl DataScript {
             if service.removing {
                 continue;
             }
-            let mut sentences = warnings(state, service);
+            let mut sentences = service_warnings(state, service);
             sentences.extend(state.left_files(service).into_iter().map(|(_, sentence)| sentence));
             for (number, sentence) in (1..).zip(sentences) {
                 let subject = format!("warning {number} of {service_name}");

@@ -3,7 +3,10 @@
 use std::assert_matches;
 
 use super::*;
-use crate::store::Transaction;
+use skep_manager_state::store::Transaction;
+use skep_manager_swarm::data::DataBindings;
+use skep_manager_swarm::data::DataIdentities;
+use skep_manager_swarm::data::NeededData;
 
 #[test]
 fn slot_waits_for_a_missing_disk_in_every_mode() {
@@ -458,7 +461,10 @@ fn outdated_decision_of_the_leader_does_not_undo_the_choice_of_a_user() {
     let before = swarm.world.state.claims().get("data", Slot::Replica(1), "db").cloned();
     swarm.lose(home);
     swarm.choose("db", DataChoice::StartEmpty, "").unwrap();
-    swarm.world.apply(vec![Change::UpdateClaims(vec![crate::store::ClaimUpdate { after: before.clone(), before }])]);
+    swarm.world.apply(vec![Change::UpdateClaims(vec![skep_manager_state::store::ClaimUpdate {
+        after: before.clone(),
+        before,
+    }])]);
     assert_ne!(swarm.world.state.claims().get("data", Slot::Replica(1), "db").unwrap().node, node_id(home));
 }
 

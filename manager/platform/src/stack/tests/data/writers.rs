@@ -1,6 +1,7 @@
 //! Tests that a copy gets no writer that the user has not declared.
 
 use super::*;
+use skep_manager_swarm::data::DataIdentities;
 
 #[test]
 fn deploy_refuses_a_second_writer_that_is_not_in_the_files() {

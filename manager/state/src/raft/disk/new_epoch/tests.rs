@@ -7,10 +7,10 @@ use std::time::Duration;
 use raft::eraftpb::HardState;
 
 use super::*;
+use crate::fixture::records::{node, node_id, transaction};
 use crate::raft::record::LogRecord;
 use crate::raft::{Raft, RaftOptions};
 use crate::store::Change;
-use crate::store::fixture::{node, node_id, transaction};
 
 /// Maximum time that a test waits for an expected state.
 const TIMEOUT: Duration = Duration::from_secs(20);

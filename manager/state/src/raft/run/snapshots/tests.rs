@@ -32,6 +32,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::SNAPSHOT_RETRY;
 use crate::fixture::World;
+use crate::fixture::records::{create, node, service, task, task_id, transaction};
 use crate::fixture::run::watchdog::watched;
 use crate::raft::address_book::AddressBook;
 use crate::raft::command::{RaftCommand, ReceivedSnapshot};
@@ -39,7 +40,6 @@ use crate::raft::disk::{FileCallHook, RaftDir, StartMode, snapshot};
 use crate::raft::run::driver::{DriverChannels, MemberState, RaftDriver};
 use crate::raft::run::{COMMANDS_MAX, RaftOptions, RaftStatus};
 use crate::raft::snapshot::{Frame, index_of};
-use crate::store::fixture::{create, node, service, task, task_id, transaction};
 use crate::store::{Change, Proposal, SnapshotReader, Store};
 
 /// Maximum number of steps in one case. A snapshot has 11 steps, and a case needs up to five

@@ -86,7 +86,7 @@ impl State {
     }
 
     /// Returns the slot of a service with at most one replica.
-    pub(in crate::store) fn earlier_only_slot(&self, service: &Service) -> Slot {
+    pub fn earlier_only_slot(&self, service: &Service) -> Slot {
         let stays = |task: &&Task| task.desired != DesiredState::Remove;
         let occupied = self.tasks_of(service.id).find(stays).map(|task| task.slot);
         occupied.or_else(|| self.earlier_slots_by_data_age(service).first().copied()).unwrap_or(Slot::Replica(1))
@@ -109,7 +109,7 @@ impl State {
 impl EarlierView<'_> {
     /// Returns the node to which a slot is bound, and one source that binds it. `replaced` is the
     /// task that the slot's next task replaces.
-    pub(in crate::store) fn home(&self, slot: Slot, replaced: Option<TaskId>) -> Option<(NodeId, String)> {
+    pub fn home(&self, slot: Slot, replaced: Option<TaskId>) -> Option<(NodeId, String)> {
         let Slot::Replica(number) = slot else { return None };
         let ties = self.ties(slot);
         if let Some((node, tie)) = local_tie(&ties) {

@@ -1,5 +1,5 @@
 //! The rules by which `apply` has decided about data. A method of the state that has a living namesake in
-//! `crate::data` begins with `earlier_`.
+//! `skep_manager_swarm::data` begins with `earlier_`.
 
 mod binding;
 mod claims;
@@ -18,7 +18,7 @@ use crate::store::State;
 
 /// The data of one revision of a service. The service does not have to exist yet.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::store) struct EarlierView<'a> {
+pub struct EarlierView<'a> {
     state: &'a State,
     id: ServiceId,
     spec: &'a ServiceSpec,
@@ -32,7 +32,7 @@ impl<'a> EarlierView<'a> {
     }
 
     /// Returns the view of a stored revision.
-    pub(in crate::store) fn of(state: &'a State, service: &'a Service, revision: &'a Revision) -> Self {
+    pub fn of(state: &'a State, service: &'a Service, revision: &'a Revision) -> Self {
         Self { state, id: service.id, spec: &service.spec, task: &revision.task }
     }
 

@@ -17,7 +17,7 @@ use crate::store::{DataClaim, State};
 
 /// Decides where a slot finds one of the sources that it writes.
 #[derive(Clone, Debug)]
-pub(in crate::store) struct EarlierTie<'a> {
+pub struct EarlierTie<'a> {
     /// The volume or path.
     pub(in crate::store) source: String,
     /// The path of the mount in the container.
@@ -60,7 +60,7 @@ fn are_separate_teams(state: &State, first: &str, second: &str) -> bool {
 
 impl<'a> EarlierView<'a> {
     /// Returns the ties of a slot.
-    pub(in crate::store) fn ties(&self, slot: Slot) -> Vec<EarlierTie<'a>> {
+    pub fn ties(&self, slot: Slot) -> Vec<EarlierTie<'a>> {
         self.written_targets().filter_map(|(mount, target)| self.tie(&mount, target, slot)).collect()
     }
 

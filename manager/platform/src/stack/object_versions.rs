@@ -1,15 +1,13 @@
-//! Builds the store changes for data that lives outside the service spec: registry logins, and new
-//! versions of secrets and configs.
+//! Adds a version to a secret or config, and decides what that means for each service that uses it.
 
 use std::collections::BTreeMap;
 
 use skep_proto::model::{FileContent, Object, ObjectContent, ObjectKind, ObjectSpec, OnChange};
 use skep_proto::pb;
 
-use super::ApiError;
-pub use crate::requests::login::login_change;
-use crate::stack::objects::successor;
-use crate::store::{Change, State};
+use super::objects::successor;
+use skep_manager_state::store::{Change, State};
+use skep_manager_swarm::requests::ApiError;
 
 /// Returns the changes that add a new version of a secret or config, and the reply for the user.
 /// The changes also start a rolling update of each service that uses the object with
@@ -56,3 +54,6 @@ pub fn plan_version(
     }
     Ok((changes, reply))
 }
+
+#[cfg(test)]
+mod tests;

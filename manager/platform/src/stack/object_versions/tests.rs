@@ -8,10 +8,11 @@ use skep_proto::model::{
 };
 use skep_proto::pb;
 
-use super::super::fixture::spec;
-use super::super::{Change, FileError, Refusal, State, StateBuilder, Store};
-use super::objects::{apply, create, state};
-use crate::api::changes::{login_change, plan_version};
+use super::plan_version;
+use crate::fixture::objects::{apply, create, state};
+use crate::fixture::records::spec;
+use skep_manager_state::store::{Change, FileError, Refusal, State, StateBuilder, Store};
+use skep_manager_swarm::requests::login::login_change;
 
 const KEY: ObjectId = ObjectId::new(1);
 
@@ -128,7 +129,7 @@ fn version_that_a_rollback_needs_is_kept() {
 #[test]
 fn invalid_secret_template_is_refused_on_create_and_update() {
     let mut state = state();
-    let mut template = super::objects::spec("key", ObjectKind::Secret);
+    let mut template = crate::fixture::objects::spec("key", ObjectKind::Secret);
     let ObjectContent::Secret(file) = &mut template.content else { unreachable!() };
     (file.is_template, file.data) = (true, b"{{config \"site\"}}".to_vec().into());
     apply(&mut state, vec![Change::CreateObject { id: KEY, spec: template }]).unwrap();
@@ -143,7 +144,7 @@ fn invalid_secret_template_is_refused_on_create_and_update() {
 fn service_counts_as_signalled_if_its_template_includes_the_changed_secret() {
     let mut state = with_key();
     for (id, name, text) in [(2, "with", "{{secret \"key\"}}"), (3, "without", "{{.Task.Slot}}")] {
-        let mut template = super::objects::spec(name, ObjectKind::Secret);
+        let mut template = crate::fixture::objects::spec(name, ObjectKind::Secret);
         let ObjectContent::Secret(file) = &mut template.content else { unreachable!() };
         (file.is_template, file.data) = (true, text.as_bytes().to_vec().into());
         let mut spec = using(name, FileReference::named("key"));
