@@ -1,12 +1,9 @@
 //! The parts from which pages are built. The macro `html!` escapes every text.
 
-use std::time::Duration;
-
+use easy_ext::ext;
 use jiff::Timestamp;
 use maud::{Html, ToHtml, html};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use skep_common::duration::human_duration;
-pub(crate) use skep_common::terminal::quote;
+pub(crate) use skep_problems::words::{Badge, Tone, duration, encode, now_ms, quote, sentence, shorten, size, url};
 use tonic::Status;
 
 use crate::client::{explain, is_outage};
@@ -18,52 +15,18 @@ pub(crate) const ROWS_MAX: u32 = 100;
 /// Number of items of a list within one cell. Further items are only counted.
 const ITEMS_MAX: usize = 8;
 
-/// Number of characters of one value. The rest is cut off.
-const LETTERS_MAX: usize = 1_000;
-
-/// How good a state is, worst first. Each tone has a colour and a shape.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Tone {
-    Bad,
-    Warning,
-    Busy,
-    Good,
-    Idle,
+pub(crate) fn tone_icon(tone: Tone) -> Html {
+    icon(match tone {
+        Tone::Bad => "M5 2h6l3 3v6l-3 3H5l-3-3V5zM6 6l4 4m0-4-4 4",
+        Tone::Warning => "M8 2l6.5 11.5h-13zM8 6.5V9m0 2.3v.1",
+        Tone::Busy => "M14 8A6 6 0 1 1 8 2M8 5v3l2 2",
+        Tone::Good => "M3 9l3 3 7-8",
+        Tone::Idle => "M4 8h8",
+    })
 }
 
-impl Tone {
-    pub(crate) fn class(self) -> String {
-        crate::summary::word(self)
-    }
-
-    pub(crate) fn is_problem(self) -> bool {
-        self <= Self::Warning
-    }
-
-    /// Returns a sort key that puts problems first, and keeps all other rows in place.
-    pub(crate) fn rank(self) -> Self {
-        self.min(Self::Busy)
-    }
-
-    pub(crate) fn icon(self) -> Html {
-        icon(match self {
-            Self::Bad => "M5 2h6l3 3v6l-3 3H5l-3-3V5zM6 6l4 4m0-4-4 4",
-            Self::Warning => "M8 2l6.5 11.5h-13zM8 6.5V9m0 2.3v.1",
-            Self::Busy => "M14 8A6 6 0 1 1 8 2M8 5v3l2 2",
-            Self::Good => "M3 9l3 3 7-8",
-            Self::Idle => "M4 8h8",
-        })
-    }
-}
-
-/// A state with its name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Badge(pub Tone, pub &'static str);
-
-impl ToHtml for Badge {
-    fn append_html_to(&self, output: &mut maud::Output) {
-        output.push(html! { span.badge.(self.0.class()) { (self.0.icon()) (self.1) } });
-    }
+pub(crate) fn badge(Badge(tone, name): Badge) -> Html {
+    html! { span.badge.(tone.class()) { (tone_icon(tone)) (name) } }
 }
 
 pub(crate) fn icon(path: &str) -> Html {
@@ -74,29 +37,8 @@ pub(crate) fn is_empty(html: &Html) -> bool {
     html.clone().into_string().is_empty()
 }
 
-pub(crate) fn encode(text: &str) -> String {
-    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
-    utf8_percent_encode(text, RESERVED).to_string()
-}
-
-pub(crate) fn url(section: &str, name: &str) -> String {
-    format!("/ui/{section}/{}", encode(name))
-}
-
 pub(crate) fn link(section: &str, name: &str) -> Html {
     html! { @if !name.is_empty() { a href=(url(section, name)) { (name) } } }
-}
-
-pub(crate) fn shorten(text: &str) -> String {
-    text.char_indices().nth(LETTERS_MAX).map_or_else(|| text.to_owned(), |(end, _)| format!("{}…", &text[..end]))
-}
-
-/// Gives a message of the API a capital letter and a period.
-pub(crate) fn sentence(message: &str) -> String {
-    let mut letters = message.trim_end_matches('.').chars();
-    let is_name = message.split(' ').next().is_some_and(|word| word.contains(['_', '.', '/']));
-    let capital = |first: char| if is_name { first.to_string() } else { first.to_uppercase().to_string() };
-    letters.next().map(|first| format!("{}{}.", capital(first), letters.as_str())).unwrap_or_default()
 }
 
 /// Shows a message of the API, which has commands between backticks.
@@ -108,14 +50,6 @@ pub(crate) fn prose(message: &str) -> Html {
             } }
         }
     }
-}
-
-pub(crate) fn now_ms() -> u64 {
-    Timestamp::now().as_millisecond().unsigned_abs()
-}
-
-pub(crate) fn duration(ms: u64) -> String {
-    human_duration(Duration::from_millis(ms)).to_lowercase()
 }
 
 /// Shows a time relative to now. The time 0 means "never", and shows nothing.
@@ -133,12 +67,6 @@ pub(crate) fn time(at_ms: u64) -> Html {
 pub(crate) fn clock(at_ms: u64, has_seconds: bool) -> Html {
     let exact = Timestamp::from_second((at_ms / 1_000).cast_signed()).unwrap_or_default();
     html! { time datetime=(exact) data-clock=(if has_seconds { "seconds" } else { "minutes" }) { (exact) } }
-}
-
-pub(crate) fn size(bytes: u64) -> String {
-    let power = (bytes.max(1).ilog2() / 10).min(4);
-    let amount = format!("{:.1}", bytes as f64 / 1024_u64.pow(power) as f64);
-    format!("{} {}", amount.trim_end_matches(".0"), ["B", "KiB", "MiB", "GiB", "TiB"][power as usize])
 }
 
 pub(crate) fn bar(tone: Tone, value: u64, max: u64) -> Html {
@@ -188,15 +116,16 @@ pub(crate) fn table<const N: usize>(columns: [&str; N], rows: impl IntoIterator<
     }
 }
 
-impl PageQuery {
+#[ext(Paging)]
+pub(crate) impl PageQuery {
     /// Returns whether the search matches one of some texts.
-    pub(crate) fn matches(&self, texts: &[&str]) -> bool {
+    fn matches(&self, texts: &[&str]) -> bool {
         let wanted = self.q.trim().to_lowercase();
         texts.iter().any(|text| text.to_lowercase().contains(&wanted))
     }
 
     /// Shows one page of a table, below a search field.
-    pub(crate) fn listing<T, const N: usize>(
+    fn listing<T, const N: usize>(
         &self,
         columns: [&str; N],
         items: impl Iterator<Item = T>,
@@ -214,7 +143,7 @@ impl PageQuery {
         }
     }
 
-    pub(crate) fn pager(&self, has_more: bool) -> Html {
+    fn pager(&self, has_more: bool) -> Html {
         let page = |skip| format!("?q={}&skip={skip}", encode(&self.q));
         html! {
             .row {

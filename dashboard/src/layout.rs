@@ -6,7 +6,7 @@ use skep_proto::pb::ApiRole;
 use tonic::{Code, Status};
 
 use crate::client::explain;
-use crate::html::{Badge, duration, icon, missing, now_ms, prose};
+use crate::html::{Badge, badge, duration, icon, missing, now_ms, prose};
 use crate::server::LoginMethod;
 use crate::summary::word;
 use crate::view::ClusterView;
@@ -78,7 +78,7 @@ pub(crate) fn page(view: &ClusterView<'_>, path: &str, page: &Result<WebPage, St
                 small { (page.parents) }
                 header.row.heading {
                     h1 { (page.title) }
-                    @if let Some(state) = page.state { (state) }
+                    @if let Some(state) = page.state { (badge(state)) }
                     .row.end { (page.actions) }
                 }
                 @if page.tabs.len() > 1 {

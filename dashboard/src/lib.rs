@@ -13,30 +13,27 @@
 //! origin can read. The tab keeps its token, so it can log in again after a restart of the manager.
 //!
 //! [`server`] has the routes, [`session`] the logins, and [`issuer`] those at an OpenID provider.
-//! [`view`] reads the cluster for [`pages`].
-//! [`problems`] explains what is wrong. [`actions`], [`logs`] and [`terminal`] do the rest.
+//! The crate in `problems/` reads the cluster for [`pages`], and explains what is wrong.
+//! [`findings`] shows that. [`actions`], [`logs`] and [`terminal`] do the rest.
 
 mod actions;
 mod assets;
 mod chart;
-mod client;
 mod colors;
 mod diff;
 mod drain;
+mod findings;
 mod html;
 mod issuer;
 mod layout;
 mod logs;
 mod pages;
 mod past_chart;
-mod problems;
 mod recovery;
 mod rollback;
 mod server;
 mod session;
-mod summary;
 mod terminal;
-mod view;
 
-pub use problems::{UNDELIVERED_ID, find_problems, list_problems};
 pub use server::{Dashboard, TokenCheck};
+use skep_problems::{client, rules as problems, summary, view};

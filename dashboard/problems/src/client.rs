@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use axum::http::StatusCode;
+use http::StatusCode;
 use skep_api::link::ApiLink;
 use skep_proto::model::rights::PEER_HEADER;
 use skep_proto::pb;
@@ -15,20 +15,30 @@ use tonic::{Code, Request, Status};
 
 /// Time limit of a read. It is longer than a manager waits for a leader, so that the manager can
 /// say why there is none.
-pub(crate) const READ_TIME_MAX: Duration = Duration::from_secs(5);
+pub const READ_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A WebSocket sends a ping at this interval, so that proxies keep it open.
-pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(20);
+pub const PING_INTERVAL: Duration = Duration::from_secs(20);
 
-pub(crate) type UserChannel = InterceptedService<ApiLink, UserClient>;
+/// A connection whose calls carry the metadata of a user.
+pub type UserChannel = InterceptedService<ApiLink, UserClient>;
 
 /// The connection to the daemon, with the metadata of one user.
 #[derive(Clone)]
-pub(crate) struct UserClient {
+pub struct UserClient {
+    /// The way to the public API.
     pub daemon: ApiLink,
+    /// The user's token. On the local socket, a call without one has all rights.
     pub authorization: Option<AsciiMetadataValue>,
     /// The address of the browser, for the audit log.
     pub peer: Option<AsciiMetadataValue>,
+}
+
+/// Omits the token.
+impl std::fmt::Debug for UserClient {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("UserClient").finish_non_exhaustive()
+    }
 }
 
 impl Interceptor for UserClient {
@@ -43,11 +53,13 @@ impl Interceptor for UserClient {
 }
 
 impl UserClient {
-    pub(crate) fn channel(&self) -> UserChannel {
+    /// Returns a connection for a client of any gRPC service.
+    pub fn channel(&self) -> UserChannel {
         InterceptedService::new(self.daemon.clone(), self.clone())
     }
 
-    pub(crate) fn control(&self) -> ControlClient<UserChannel> {
+    /// Returns a client of the service Control.
+    pub fn control(&self) -> ControlClient<UserChannel> {
         ControlClient::new(self.channel())
     }
 
@@ -57,16 +69,22 @@ impl UserClient {
     }
 }
 
-pub(crate) fn reference(word: &str) -> pb::RefRequest {
+/// Returns a request for the object with this name or id.
+pub fn reference(word: &str) -> pb::RefRequest {
     pb::RefRequest { r#ref: word.to_owned() }
 }
 
-pub(crate) async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+/// Waits for a call, at most for this time.
+///
+/// # Errors
+/// If the call fails or is late.
+pub async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let late = |_| Status::deadline_exceeded(format!("the managers did not answer within {limit:?}"));
     tokio::time::timeout(limit, call).await.map_err(late)?
 }
 
-pub(crate) fn http_status(status: &Status) -> StatusCode {
+/// Returns the HTTP status that stands for the failure of a call.
+pub fn http_status(status: &Status) -> StatusCode {
     match status.code() {
         Code::Unauthenticated => StatusCode::UNAUTHORIZED,
         Code::PermissionDenied => StatusCode::FORBIDDEN,
@@ -79,18 +97,18 @@ pub(crate) fn http_status(status: &Status) -> StatusCode {
 }
 
 /// Returns whether the call failed because the managers could not answer it.
-pub(crate) fn is_outage(status: &Status) -> bool {
+pub fn is_outage(status: &Status) -> bool {
     http_status(status) == StatusCode::SERVICE_UNAVAILABLE
 }
 
 /// Returns the failure of a call as a sentence.
-pub(crate) fn explain(status: &Status) -> String {
+pub fn explain(status: &Status) -> String {
     match status.code() {
         Code::Unimplemented => "The managers have an older version of Skep; upgrade them.".to_owned(),
         // Only an error of the connection has a source.
         _ if std::error::Error::source(status).is_some() => {
             "The connection to the daemon is lost; check that it runs.".to_owned()
         }
-        _ => crate::html::sentence(status.message()),
+        _ => crate::words::sentence(status.message()),
     }
 }

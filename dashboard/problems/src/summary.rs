@@ -2,12 +2,12 @@
 
 use std::fmt::Debug;
 
-pub(crate) use skep_api::json::id_text;
+pub use skep_api::json::id_text;
 use skep_proto::model::stack::stack_of;
 use skep_proto::pb::service_spec::Mode;
 use skep_proto::pb::{self, Availability, NodeState, RunState, StackState, TaskState, UpdateState};
 
-use crate::html::{Badge, Tone, now_ms, url};
+use crate::words::{Badge, Tone, now_ms, url};
 
 /// A disk counts as almost full from this percentage.
 const DISK_PERCENT_MAX: u64 = 90;
@@ -21,33 +21,46 @@ pub(crate) fn is_almost_full(disk: pb::DiskSpace) -> bool {
 }
 
 /// Returns the name of an enum's value, such as "tcp".
-pub(crate) fn word(value: impl Debug) -> String {
+pub fn word(value: impl Debug) -> String {
     format!("{value:?}").to_lowercase()
 }
 
 /// Returns `SERVICE.SLOT`, or only the name of a global service.
-pub(crate) fn task_name(service: &str, slot: u32) -> String {
+pub fn task_name(service: &str, slot: u32) -> String {
     if slot == 0 { service.to_owned() } else { format!("{service}.{slot}") }
 }
 
 /// An update that leaves a service without a task is a problem after this time.
 const STOP_FIRST_MS: u64 = 60_000;
 
-pub(crate) struct ServiceSummary {
+/// An entry of the list of services, without optional parts.
+#[derive(Debug)]
+pub struct ServiceSummary {
+    /// The spec, without its container.
     pub spec: pb::ServiceSpec,
+    /// The container of its tasks.
     pub container: pb::ContainerSpec,
+    /// The version of the spec.
     pub version: u64,
+    /// The ports, with their assigned numbers.
     pub ports: Vec<pb::PortConfig>,
+    /// The state of the last update.
     pub update: pb::UpdateStatus,
+    /// The runs, if the service is a job.
     pub job: Option<pb::JobStatus>,
     /// Number of running tasks, or of the completed tasks of a job.
     pub ready: u32,
+    /// Number of tasks that should be ready.
     pub desired: u32,
     /// The missing replicas have succeeded, and the restart policy does not start them again.
     pub is_done: bool,
+    /// Its stack sleeps.
     pub is_asleep: bool,
+    /// The warnings of the managers.
     pub warnings: Vec<String>,
+    /// The notices about files that its tasks have left.
     pub left_files: Vec<String>,
+    /// Its crashes, kills and refused connections.
     pub symptoms: Vec<pb::Symptom>,
 }
 
@@ -75,19 +88,23 @@ impl From<pb::ServiceEntry> for ServiceSummary {
 }
 
 impl ServiceSummary {
-    pub(crate) fn stack(&self) -> Option<&str> {
+    /// Returns the name of its stack.
+    pub fn stack(&self) -> Option<&str> {
         stack_of(&self.spec.labels)
     }
 
-    pub(crate) fn image(&self) -> &str {
+    /// Returns the image without its digest.
+    pub fn image(&self) -> &str {
         self.container.image.split('@').next().unwrap_or_default()
     }
 
-    pub(crate) fn networks(&self) -> impl Iterator<Item = &str> {
+    /// Returns the networks of its tasks.
+    pub fn networks(&self) -> impl Iterator<Item = &str> {
         self.spec.task.iter().flat_map(|task| &task.networks).map(|attachment| attachment.network.as_str())
     }
 
-    pub(crate) fn mode(&self) -> &'static str {
+    /// Returns the word for its mode.
+    pub fn mode(&self) -> &'static str {
         match self.spec.mode {
             Some(Mode::Replicated(_)) | None => "Replicated",
             Some(Mode::Global(_)) => "Global",
@@ -110,7 +127,8 @@ impl ServiceSummary {
         self.job.as_ref()?.runs.last()
     }
 
-    pub(crate) fn is_updating(&self) -> bool {
+    /// Returns whether an update or a rollback is replacing tasks.
+    pub fn is_updating(&self) -> bool {
         self.update.replaces && matches!(self.update.state(), UpdateState::Updating | UpdateState::RollbackStarted)
     }
 
@@ -122,11 +140,13 @@ impl ServiceSummary {
             && now_ms() < self.update.started_at + STOP_FIRST_MS
     }
 
-    pub(crate) fn is_paused(&self) -> bool {
+    /// Returns whether such an update or rollback has paused.
+    pub fn is_paused(&self) -> bool {
         self.update.replaces && matches!(self.update.state(), UpdateState::Paused | UpdateState::RollbackPaused)
     }
 
-    pub(crate) fn state(&self) -> Badge {
+    /// Returns the state that a list shows.
+    pub fn state(&self) -> Badge {
         match self.ready {
             _ if self.job.is_some() => self.last_run().map_or(Badge(Tone::Idle, "Waiting"), run_state),
             _ if self.is_asleep => Badge(Tone::Idle, "Asleep"),
@@ -144,13 +164,14 @@ impl ServiceSummary {
 
 impl Badge {
     /// Returns the badge for a part of a service. It is not green while the service has a symptom.
-    pub(crate) fn beside(self, service: &str, services: &[ServiceSummary]) -> Self {
+    pub fn beside(self, service: &str, services: &[ServiceSummary]) -> Self {
         let is_unstable = services.iter().any(|it| it.spec.name == service && !it.symptoms.is_empty());
         if self.0 == Tone::Good && is_unstable { Self(Tone::Warning, "Unstable") } else { self }
     }
 }
 
-pub(crate) fn run_state(run: &pb::JobRun) -> Badge {
+/// Returns the state of a run of a job.
+pub fn run_state(run: &pb::JobRun) -> Badge {
     match run.state() {
         RunState::Running if run.failures > 0 => Badge(Tone::Warning, "Retrying"),
         RunState::Running | RunState::Unspecified => Badge(Tone::Busy, "In progress"),
@@ -160,7 +181,8 @@ pub(crate) fn run_state(run: &pb::JobRun) -> Badge {
     }
 }
 
-pub(crate) fn revision_state(revision: &pb::StackRevision) -> Badge {
+/// Returns the state of a revision of a stack.
+pub fn revision_state(revision: &pb::StackRevision) -> Badge {
     match revision.shown_state() {
         StackState::Deploying => Badge(Tone::Busy, "Deploying"),
         StackState::Completed => Badge(Tone::Good, "Completed"),
@@ -170,10 +192,16 @@ pub(crate) fn revision_state(revision: &pb::StackRevision) -> Badge {
     }
 }
 
-pub(crate) struct TaskSummary {
+/// An entry of the list of tasks, without optional parts.
+#[derive(Debug)]
+pub struct TaskSummary {
+    /// The id as text.
     pub id: String,
+    /// The last report of its agent.
     pub status: pb::TaskStatus,
+    /// The stored task.
     pub task: pb::Task,
+    /// What the leader adds, such as names.
     pub entry: pb::TaskEntry,
 }
 
@@ -190,16 +218,18 @@ impl From<pb::TaskEntry> for TaskSummary {
 }
 
 impl TaskSummary {
-    pub(crate) fn name(&self) -> String {
+    /// Returns `SERVICE.SLOT`.
+    pub fn name(&self) -> String {
         task_name(&self.entry.service_name, self.task.slot)
     }
 
-    pub(crate) fn url(&self) -> String {
+    /// Returns the address of its page.
+    pub fn url(&self) -> String {
         url("tasks", &self.id)
     }
 
     /// Returns the time of the last change of state, by the leader's clock if possible.
-    pub(crate) fn changed_at(&self) -> u64 {
+    pub fn changed_at(&self) -> u64 {
         if self.status.applied_at == 0 { self.status.at } else { self.status.applied_at }
     }
 
@@ -207,12 +237,13 @@ impl TaskSummary {
         self.entry.node_down && self.status.state() <= TaskState::Running
     }
 
-    pub(crate) fn runs(&self) -> bool {
+    /// Returns whether it runs on a node that is not down.
+    pub fn runs(&self) -> bool {
         self.status.state() == TaskState::Running && !self.entry.node_down
     }
 
     /// Returns why the task does not run and what happens next, or an empty text.
-    pub(crate) fn reason(&self) -> String {
+    pub fn reason(&self) -> String {
         let lost = if self.is_unreachable() { "the managers have no contact with its node" } else { "" };
         let parts: Vec<&str> = [lost, self.status.error.trim_start_matches("task: "), &self.entry.next_step]
             .into_iter()
@@ -221,7 +252,8 @@ impl TaskSummary {
         parts.join("; ")
     }
 
-    pub(crate) fn state(&self) -> Badge {
+    /// Returns the state that a list shows.
+    pub fn state(&self) -> Badge {
         match self.status.state() {
             _ if self.is_unreachable() => Badge(Tone::Warning, "Unknown"),
             TaskState::Complete => Badge(Tone::Idle, "Complete"),
@@ -241,14 +273,22 @@ impl TaskSummary {
     }
 }
 
-#[derive(Default)]
-pub(crate) struct NodeSummary {
+/// An entry of the list of nodes, without optional parts.
+#[derive(Debug, Default)]
+pub struct NodeSummary {
+    /// The id as text.
     pub id: String,
+    /// It is a member of the Raft group.
     pub is_manager: bool,
+    /// The TCP port of a manager.
     pub manager_port: Option<u16>,
+    /// What users have set.
     pub spec: pb::NodeSpec,
+    /// What its agent reports.
     pub description: pb::NodeDescription,
+    /// Whether it is connected, and from where.
     pub status: pb::NodeStatus,
+    /// What the leader adds, such as its disk.
     pub entry: pb::NodeEntry,
 }
 
@@ -268,15 +308,18 @@ impl From<pb::NodeEntry> for NodeSummary {
 }
 
 impl NodeSummary {
-    pub(crate) fn name(&self) -> &str {
+    /// Returns its hostname.
+    pub fn name(&self) -> &str {
         &self.description.hostname
     }
 
-    pub(crate) fn is_lost_manager(&self) -> bool {
+    /// Returns whether it is a manager that the leader cannot reach.
+    pub fn is_lost_manager(&self) -> bool {
         self.is_manager && !self.entry.leader && !self.entry.reachable
     }
 
-    pub(crate) fn role(&self) -> &'static str {
+    /// Returns the word for its role.
+    pub fn role(&self) -> &'static str {
         match self.is_manager {
             true if self.entry.leader => "Leader",
             true if self.is_lost_manager() => "Unreachable manager",
@@ -285,15 +328,18 @@ impl NodeSummary {
         }
     }
 
-    pub(crate) fn disk_percent(&self) -> Option<u64> {
+    /// Returns how full its disk is, if it has reported that.
+    pub fn disk_percent(&self) -> Option<u64> {
         used_percent(self.entry.disk?)
     }
 
-    pub(crate) fn is_disk_full(&self) -> bool {
+    /// Returns whether its disk is almost full.
+    pub fn is_disk_full(&self) -> bool {
         self.entry.disk.is_some_and(is_almost_full)
     }
 
-    pub(crate) fn state(&self) -> Badge {
+    /// Returns the state that a list shows.
+    pub fn state(&self) -> Badge {
         match (self.status.state(), self.spec.availability()) {
             (NodeState::Down, _) if self.status.down_cause() == pb::DownCause::Left => Badge(Tone::Idle, "Left"),
             (NodeState::Down, _) => Badge(Tone::Bad, "Down"),

@@ -1,5 +1,6 @@
 //! Reads the cluster for one page. During an outage, a read returns the latest reply to the same
 //! request of the same user.
+#![expect(clippy::missing_errors_doc, reason = "each read fails like its call, unless an earlier reply stands in")]
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::OnceLock;
@@ -25,8 +26,8 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Response, Status, Streaming};
 
 use crate::client::{READ_TIME_MAX, UserClient, is_outage, reference, within};
-use crate::html::now_ms;
 use crate::summary::{NodeSummary, ServiceSummary, TaskSummary};
+use crate::words::now_ms;
 
 /// Limits of the cache. Above them, the oldest replies are dropped.
 const CACHE_BYTES_MAX: usize = 16 << 20;
@@ -42,27 +43,34 @@ const RECORDS_MAX: u32 = 1_000;
 const DONE_CHECKS_MAX: usize = 100;
 
 /// The parameters in the URL of a page.
-#[derive(Clone, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct PageQuery {
+pub struct PageQuery {
     /// The text to search for.
     pub q: String,
     /// Number of rows that earlier pages show.
     pub skip: u32,
     /// The target of a rollback.
     pub to: u64,
-    /// The stack or service, the node and the range of the timeline.
+    /// The stack or service of the timeline.
     pub of: String,
+    /// The node of the timeline.
     pub node: String,
+    /// The start of its range.
     pub since: String,
+    /// The end of its range.
     pub until: String,
-    /// The status and the path of its requests, and the only task whose lines it shows.
+    /// The status of its requests.
     pub status: String,
+    /// The path of its requests.
     pub path: String,
+    /// The only task whose lines it shows.
     pub task: String,
-    /// The text in its lines, whether that is a pattern, and whether it shows the lines around each match.
+    /// The text in its lines.
     pub grep: String,
+    /// Whether that text is a pattern.
     pub pattern: bool,
+    /// Whether it shows the lines around each match.
     pub context: bool,
     /// Whether the request has the key of its session. The server sets this.
     #[serde(skip)]
@@ -72,12 +80,20 @@ pub(crate) struct PageQuery {
 /// The user, and a description of the request.
 type CacheKey = (Option<AsciiMetadataValue>, String);
 
+/// The latest replies of all users.
 #[derive(Default)]
-pub(crate) struct ReplyCache {
+pub struct ReplyCache {
     /// The time and the messages of each reply. Encoded messages need much less memory.
     replies: Mutex<HashMap<CacheKey, (u64, Bytes)>>,
     /// The reason why the managers did not answer the previous page.
     outage: Mutex<Option<Status>>,
+}
+
+/// Omits the tokens.
+impl std::fmt::Debug for ReplyCache {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("ReplyCache").finish_non_exhaustive()
+    }
 }
 
 impl ReplyCache {
@@ -94,14 +110,18 @@ impl ReplyCache {
 }
 
 /// The cluster as one request sees it.
-pub(crate) struct ClusterView<'a> {
+#[derive(Debug)]
+pub struct ClusterView<'a> {
     cache: &'a ReplyCache,
+    /// The parameters of the page.
     pub query: PageQuery,
+    /// The user's name and rights.
     pub caller: pb::CallerReply,
     /// The first failure to reach the managers. Later reads do not try again.
     pub outage: OnceLock<Status>,
     oldest_reply_ms: AtomicU64,
-    pub(crate) client: UserClient,
+    /// The way to calls whose replies are not cached.
+    pub client: UserClient,
 }
 
 type Read<'a, T> = BoxFuture<'a, Result<Vec<T>, Status>>;
@@ -120,7 +140,7 @@ fn first<'a, T>(call: impl Future<Output = Result<Response<Streaming<T>>, Status
 
 impl<'a> ClusterView<'a> {
     /// Asks for the user's rights. Fails only if the user's token is not valid.
-    pub(crate) async fn open(
+    pub async fn open(
         cache: &'a ReplyCache,
         client: UserClient,
         query: PageQuery,
@@ -148,15 +168,17 @@ impl<'a> ClusterView<'a> {
     }
 
     /// Returns the time of the oldest reply that came from the cache.
-    pub(crate) fn stale_since(&self) -> Option<u64> {
+    pub fn stale_since(&self) -> Option<u64> {
         Some(self.oldest_reply_ms.load(Ordering::Relaxed)).filter(|at| *at != u64::MAX)
     }
 
-    pub(crate) fn role(&self) -> pb::ApiRole {
+    /// Returns the user's role.
+    pub fn role(&self) -> pb::ApiRole {
         self.caller.rights.as_ref().map_or(pb::ApiRole::Unspecified, pb::ApiRights::role)
     }
 
-    pub(crate) fn may_exec(&self) -> bool {
+    /// Returns whether the user may open terminals.
+    pub fn may_exec(&self) -> bool {
         self.caller.rights.as_ref().is_some_and(|rights| rights.exec)
     }
 
@@ -184,7 +206,7 @@ impl<'a> ClusterView<'a> {
     }
 
     /// Returns the reply of this minute to a request. Awaits `call` only if there is none.
-    pub(crate) async fn once_a_minute<T: Message + Default>(&self, request: &str, call: impl Future<Output = T>) -> T {
+    pub async fn once_a_minute<T: Message + Default>(&self, request: &str, call: impl Future<Output = T>) -> T {
         let key = (self.client.authorization.clone(), request.to_owned());
         let known =
             self.cache.replies.lock().get(&key).filter(|(at, _)| at / MINUTE_MS == now_ms() / MINUTE_MS).cloned();
@@ -201,7 +223,7 @@ impl<'a> ClusterView<'a> {
     }
 
     /// Returns all services, those with problems first.
-    pub(crate) async fn services(&self) -> Result<Vec<ServiceSummary>, Status> {
+    pub async fn services(&self) -> Result<Vec<ServiceSummary>, Status> {
         let entries = self
             .read("services", whole(self.client.control().list_services(pb::ListServicesRequest::default())))
             .await?;
@@ -211,7 +233,8 @@ impl<'a> ClusterView<'a> {
         Ok(services)
     }
 
-    pub(crate) async fn service(&self, name: &str) -> Result<ServiceSummary, Status> {
+    /// Returns the service with this name.
+    pub async fn service(&self, name: &str) -> Result<ServiceSummary, Status> {
         let request = pb::ListServicesRequest { refs: vec![name.to_owned()], ..Default::default() };
         match self.read_one(&format!("service {name}"), whole(self.client.control().list_services(request))).await {
             Err(status) if is_outage(&status) => {
@@ -236,24 +259,28 @@ impl<'a> ClusterView<'a> {
         join_all(reads).await;
     }
 
-    pub(crate) async fn progress(&self, name: &str) -> Result<pb::ServiceProgress, Status> {
+    /// Returns how far the slots of a service are from their goal.
+    pub async fn progress(&self, name: &str) -> Result<pb::ServiceProgress, Status> {
         let request = pb::WatchServiceRequest { r#ref: name.to_owned(), until_removed: false };
         self.read_one(&format!("progress of {name}"), first(self.client.control().watch_service(request))).await
     }
 
-    pub(crate) async fn history(&self, name: &str) -> Result<Vec<pb::SpecRecord>, Status> {
+    /// Returns the versions of a service.
+    pub async fn history(&self, name: &str) -> Result<Vec<pb::SpecRecord>, Status> {
         Ok(self
             .read_one(&format!("history of {name}"), unary(self.client.control().get_service_history(reference(name))))
             .await?
             .specs)
     }
 
-    pub(crate) async fn usage(&self, name: &str) -> Result<pb::ServiceUsageReply, Status> {
+    /// Returns the CPU and memory use of a service.
+    pub async fn usage(&self, name: &str) -> Result<pb::ServiceUsageReply, Status> {
         self.read_one(&format!("usage of {name}"), unary(self.client.control().get_service_usage(reference(name))))
             .await
     }
 
-    pub(crate) async fn tasks(&self, request: pb::ListTasksRequest) -> Result<Vec<TaskSummary>, Status> {
+    /// Returns the tasks that match a request.
+    pub async fn tasks(&self, request: pb::ListTasksRequest) -> Result<Vec<TaskSummary>, Status> {
         let stacks = self.caller.rights.as_ref().map_or(&[][..], |rights| &rights.stacks);
         if stacks.is_empty() || !request.services.is_empty() || !request.service_labels.is_empty() {
             return self.list_tasks(request).await;
@@ -274,36 +301,38 @@ impl<'a> ClusterView<'a> {
         Ok(entries.into_iter().map(TaskSummary::from).collect())
     }
 
-    pub(crate) async fn task(&self, id: &str) -> Result<TaskSummary, Status> {
+    /// Returns the task with this id.
+    pub async fn task(&self, id: &str) -> Result<TaskSummary, Status> {
         Ok(self.read_one(&format!("task {id}"), unary(self.client.control().get_task(reference(id)))).await?.into())
     }
 
     /// Returns all nodes as the managers send them.
-    pub(crate) async fn node_entries(&self) -> Result<Vec<pb::NodeEntry>, Status> {
+    pub async fn node_entries(&self) -> Result<Vec<pb::NodeEntry>, Status> {
         self.read("nodes", whole(self.client.control().list_nodes(pb::ListNodesRequest::default()))).await
     }
 
     /// Returns all nodes, those with problems first.
-    pub(crate) async fn nodes(&self) -> Result<Vec<NodeSummary>, Status> {
+    pub async fn nodes(&self) -> Result<Vec<NodeSummary>, Status> {
         let mut nodes: Vec<_> = self.node_entries().await?.into_iter().map(NodeSummary::from).collect();
         nodes.sort_by_cached_key(|node| (node.state().0.rank(), !node.is_manager, node.name().to_owned()));
         Ok(nodes)
     }
 
-    pub(crate) async fn node(&self, word: &str) -> Result<NodeSummary, Status> {
+    /// Returns the node with this name or id.
+    pub async fn node(&self, word: &str) -> Result<NodeSummary, Status> {
         let node = self.nodes().await?.into_iter().find(|node| node.id == word || node.name() == word);
         node.ok_or_else(|| Status::not_found(format!("there is no node {word}")))
     }
 
     /// Names the data that services can use only on this node.
-    pub(crate) async fn bound_data(&self, node: &str) -> Result<Vec<String>, Status> {
+    pub async fn bound_data(&self, node: &str) -> Result<Vec<String>, Status> {
         let entry =
             self.read_one(&format!("node {node}"), unary(self.client.control().get_node(reference(node)))).await?;
         Ok(entry.bound_data)
     }
 
     /// Returns the objects of a kind by name, without their data.
-    pub(crate) async fn objects(&self, kind: pb::ObjectKind) -> Result<Vec<(pb::Meta, pb::ObjectSpec)>, Status> {
+    pub async fn objects(&self, kind: pb::ObjectKind) -> Result<Vec<(pb::Meta, pb::ObjectSpec)>, Status> {
         let request = pb::ListObjectsRequest { kind: kind.into(), ..Default::default() };
         let entries = self.read(kind.as_str_name(), whole(self.client.control().list_objects(request))).await?;
         let mut objects: Vec<_> = entries
@@ -316,7 +345,7 @@ impl<'a> ClusterView<'a> {
     }
 
     /// Returns the revisions of each stack that has a history, oldest first.
-    pub(crate) async fn revisions(&self) -> Result<BTreeMap<String, Vec<pb::StackRevision>>, Status> {
+    pub async fn revisions(&self) -> Result<BTreeMap<String, Vec<pb::StackRevision>>, Status> {
         let stacks =
             self.objects(pb::ObjectKind::Stack).await?.into_iter().filter_map(|(_, spec)| match spec.content {
                 Some(pb::object_spec::Content::Stack(stack)) => Some((spec.name, stack.revisions)),
@@ -326,20 +355,21 @@ impl<'a> ClusterView<'a> {
     }
 
     /// Returns the output of the running or last deploy of a followed stack.
-    pub(crate) async fn follower_log(&self, stack: &str) -> Option<String> {
+    pub async fn follower_log(&self, stack: &str) -> Option<String> {
         let request = pb::FollowerLogRequest { stack: stack.to_owned(), ..Default::default() };
         let log = FollowersClient::new(self.client.channel()).get_follower_log(request).await.ok()?.into_inner();
         Some(String::from_utf8_lossy(&log.text).into_owned())
     }
 
     /// Returns the followers of branches.
-    pub(crate) async fn followers(&self) -> Vec<pb::Follower> {
+    pub async fn followers(&self) -> Vec<pb::Follower> {
         let mut client = FollowersClient::new(self.client.channel()).max_decoding_message_size(usize::MAX);
         let list = self.read_one("followers", unary(client.list_followers(pb::ListFollowersRequest {}))).await;
         list.unwrap_or_default().followers
     }
 
-    pub(crate) async fn volumes(&self) -> Result<Vec<pb::ClusterVolume>, Status> {
+    /// Returns the volumes of all nodes.
+    pub async fn volumes(&self) -> Result<Vec<pb::ClusterVolume>, Status> {
         let mut client = VolumesClient::new(self.client.channel());
         Ok(self
             .read_one("volumes", unary(client.list_cluster_volumes(pb::ListClusterVolumesRequest::default())))
@@ -347,17 +377,19 @@ impl<'a> ClusterView<'a> {
             .volumes)
     }
 
-    pub(crate) async fn backup_targets(&self) -> Result<Vec<pb::BackupTarget>, Status> {
+    /// Returns the backup targets.
+    pub async fn backup_targets(&self) -> Result<Vec<pb::BackupTarget>, Status> {
         let mut client = BackupsClient::new(self.client.channel());
         Ok(self.read_one("targets", unary(client.list_backup_targets(pb::ListBackupTargetsRequest {}))).await?.targets)
     }
 
-    pub(crate) async fn volume_backups(&self) -> Result<Vec<pb::VolumeBackup>, Status> {
+    /// Returns the state of the snapshots of each volume.
+    pub async fn volume_backups(&self) -> Result<Vec<pb::VolumeBackup>, Status> {
         Ok(self.backups().await?.volumes)
     }
 
     /// Returns what the leader does about the data of lost nodes.
-    pub(crate) async fn recoveries(&self) -> Vec<pb::RecoveryNote> {
+    pub async fn recoveries(&self) -> Vec<pb::RecoveryNote> {
         self.backups().await.unwrap_or_default().recoveries
     }
 
@@ -366,13 +398,14 @@ impl<'a> ClusterView<'a> {
         self.read_one("backups", unary(client.list_volume_backups(pb::ListVolumeBackupsRequest {}))).await
     }
 
-    pub(crate) async fn routes(&self, request: pb::ListRoutesRequest) -> Result<pb::RouteList, Status> {
+    /// Returns the routes that match a request.
+    pub async fn routes(&self, request: pb::ListRoutesRequest) -> Result<pb::RouteList, Status> {
         let mut client = RoutesClient::new(self.client.channel()).max_decoding_message_size(usize::MAX);
         self.read_one(&format!("{request:?}"), unary(client.list_routes(request))).await
     }
 
     /// Returns the images that the cluster stores, if the user may list them.
-    pub(crate) async fn images(&self) -> Result<Vec<pb::ClusterImageEntry>, Status> {
+    pub async fn images(&self) -> Result<Vec<pb::ClusterImageEntry>, Status> {
         if self.role() < pb::ApiRole::Deployer {
             return Ok(Vec::new());
         }
@@ -380,12 +413,14 @@ impl<'a> ClusterView<'a> {
         self.read("images", whole(client.list_cluster_images(pb::ImageSelector::default()))).await
     }
 
-    pub(crate) async fn events(&self) -> Result<Vec<pb::ClusterChange>, Status> {
+    /// Returns the newest changes of the cluster.
+    pub async fn events(&self) -> Result<Vec<pb::ClusterChange>, Status> {
         let request = pb::WatchChangesRequest { recent: RECORDS_MAX, ..Default::default() };
         Ok(self.read_one("events", first(self.client.control().watch_changes(request))).await?.changes)
     }
 
-    pub(crate) async fn audit(&self) -> Result<Vec<pb::AuditRecord>, Status> {
+    /// Returns the newest records of the audit log.
+    pub async fn audit(&self) -> Result<Vec<pb::AuditRecord>, Status> {
         let request = pb::ListAuditRequest { last: RECORDS_MAX, ..Default::default() };
         self.read("audit", whole(RightsClient::new(self.client.channel()).list_audit(request))).await
     }

@@ -4,7 +4,8 @@ use maud::{Html, ToHtml, html};
 use skep_proto::pb;
 use tonic::Status;
 
-use crate::html::{Badge, Tone, commas, empty, now_ms, size, table, time};
+use crate::findings;
+use crate::html::{Badge, Paging, Tone, badge, commas, empty, now_ms, size, table, time};
 use crate::layout::WebPage;
 use crate::problems;
 use crate::view::ClusterView;
@@ -30,7 +31,7 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
         .into_iter()
         .filter(|(volume, status)| view.query.matches(&[&volume.volume, &volume.node_name, &status.target]));
     let body = html! {
-        (problems::list(problems::of_backups(&targets, &volumes)))
+        (findings::list(view, problems::of_backups(&targets, &volumes)))
         (table(["Target", "Location", "State", "Swarm saved"], targets.iter().map(|it| target_row(it, &volumes))))
         h2 { "Volumes" }
         (unsaved)
@@ -62,7 +63,7 @@ fn target_row(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> [Html;
         "" => Badge(Tone::Good, "Active"),
         _ => Badge(Tone::Bad, "Failed"),
     };
-    [target.name.to_html(), target.location.to_html(), state.to_html(), time_or_never(copy.saved_at)]
+    [target.name.to_html(), target.location.to_html(), badge(state), time_or_never(copy.saved_at)]
 }
 
 fn state(status: &pb::RepositoryStatus) -> Badge {
@@ -82,7 +83,7 @@ fn row(volume: &pb::VolumeBackup, status: &pb::RepositoryStatus) -> [Html; 8] {
         volume.volume.to_html(),
         volume.node_name.to_html(),
         status.target.to_html(),
-        state(status).to_html(),
+        badge(state(status)),
         time_or_never(status.saved_at),
         commas(saved.map(|it| size(it.size_bytes))),
         commas(saved.map(|it| format!("{} ms", it.pause_ms))),

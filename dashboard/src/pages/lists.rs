@@ -8,7 +8,9 @@ use skep_proto::pb::{self, AuditKind, ChangeAction, ChangeKind, ObjectKind};
 use tonic::Status;
 
 use super::backups::last_snapshot;
-use crate::html::{Badge, ROWS_MAX, Tone, clock, commas, link, missing, shorten, size, table, time, url};
+use crate::html::{
+    Badge, Paging, ROWS_MAX, Tone, badge, clock, commas, link, missing, shorten, size, table, time, url,
+};
 use crate::layout::WebPage;
 use crate::summary::{ServiceSummary, id_text, word};
 use crate::view::ClusterView;
@@ -192,7 +194,7 @@ pub(super) async fn audit(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     });
     let listing = view.query.listing(["Action", "Object", "Who", "Details", "Time"], found, |record| {
         let action =
-            html! { (record.action) @if record.kind() == AuditKind::Refusal { " " (Badge(Tone::Warning, "Refusal")) } };
+            html! { (record.action) @if record.kind() == AuditKind::Refusal { " " (badge(Badge(Tone::Warning, "Refusal"))) } };
         let who =
             html! { (record.actor) " " small { @if record.peer.is_empty() { (record.node) } @else { (record.peer) } } };
         let detail =

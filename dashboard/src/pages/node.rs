@@ -6,7 +6,8 @@ use tonic::Status;
 
 use super::task;
 use crate::actions::PageAction;
-use crate::html::{Tone, bar, commas, facts, labels, size, url};
+use crate::findings;
+use crate::html::{Paging, Tone, badge, bar, commas, facts, labels, size, url};
 use crate::layout::WebPage;
 use crate::problems;
 use crate::summary::{NodeSummary, word};
@@ -25,7 +26,7 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
                 html! { @if let Some(percent) = node.disk_percent() { (bar(tone, percent, 100)) (percent) "%" } };
             [
                 name,
-                node.state().to_html(),
+                badge(node.state()),
                 html! { span.role { (node.role()) } },
                 node.status.address.to_html(),
                 node.entry.tasks.to_html(),
@@ -56,7 +57,7 @@ pub(super) async fn show(view: &ClusterView<'_>, id: &str) -> Result<WebPage, St
     let mut found = problems::of_node(&node, None);
     found.extend(view.recoveries().await.iter().filter(|it| it.node_name == node.name()).map(problems::of_recovery));
     let body = html! {
-        (problems::list(found))
+        (findings::list(view, found))
         (crate::drain::moves(view, node.name()).await)
         (facts(&[
             ("Role", html! { span.role { (node.role()) } }),

@@ -6,7 +6,8 @@ use skep_proto::pb;
 use tonic::Status;
 
 use super::routes;
-use crate::html::{Tone, missing, url};
+use crate::findings;
+use crate::html::{Tone, badge, missing, tone_icon, url};
 use crate::layout::WebPage;
 use crate::problems;
 use crate::summary::{NodeSummary, ServiceSummary};
@@ -28,13 +29,13 @@ pub(super) async fn show(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let body = html! {
         @if found.as_ref().is_ok_and(Vec::is_empty) && view.outage.get().is_none() {
             .card.problem.good {
-                (Tone::Good.icon())
+                (tone_icon(Tone::Good))
                 div { h3 { "No problems" } p.muted {
                     @if services.is_empty() { "Start services with " code { "skep stack deploy" } "." }
                     @else { "Nothing in the swarm needs attention." }
                 } }
             }
-        } @else { (found.map_or_else(|status| missing(&status), problems::list)) }
+        } @else { (found.map_or_else(|status| missing(&status), |found| findings::list(view, found))) }
         (totals(&services, &nodes))
         (sites)
         h2 { "Nodes and their tasks" }
@@ -70,13 +71,13 @@ async fn card(view: &ClusterView<'_>, node: &NodeSummary, services: &[ServiceSum
     html! {
         section.card.padded {
             div {
-                .row { h3 { a href=(page) { (node.name()) } } span.end { (node.state()) } }
+                .row { h3 { a href=(page) { (node.name()) } } span.end { (badge(node.state())) } }
                 small { span.role { (node.role()) } " · " (node.status.address) }
             }
             ul.row {
                 @for task in &tasks {
                     @let state = task.state().beside(&task.entry.service_name, services);
-                    li { a.chip.(state.0.class()) href=(task.url()) title=(state.1) { (state.0.icon()) (task.name()) } }
+                    li { a.chip.(state.0.class()) href=(task.url()) title=(state.1) { (tone_icon(state.0)) (task.name()) } }
                 }
                 @if node.entry.tasks == 0 { li { small { "No tasks" } } }
                 @if node.entry.tasks > limit { li { a href=(page) { "All " (node.entry.tasks) " tasks" } } }

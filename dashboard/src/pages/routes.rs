@@ -1,11 +1,12 @@
 //! The routes, with their certificates and the traffic of their services.
 
-use maud::{Html, ToHtml, html};
+use maud::{Html, html};
 use skep_proto::pb::{self, CertificateSource, CertificateState, RouteState};
 use tonic::Status;
 
 use crate::chart::{self, ReleaseMark};
-use crate::html::{Badge, ROWS_MAX, Tone, commas, empty, link, missing, now_ms, table, time};
+use crate::findings;
+use crate::html::{Badge, Paging, ROWS_MAX, Tone, badge, commas, empty, link, missing, now_ms, table, time, tone_icon};
 use crate::layout::WebPage;
 use crate::problems;
 use crate::summary::ServiceSummary;
@@ -29,7 +30,7 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let absent =
         Vec::from_iter(nodes.iter().filter(|it| it.status.state() != pb::NodeState::Ready).map(|it| it.name()));
     let body = html! {
-        (problems::list(problems::of_routes(&list, now_ms())))
+        (findings::list(view, problems::of_routes(&list, now_ms())))
         @if !absent.is_empty() { .banner.warning { p { "The numbers lack the requests that entered at " (commas(&absent)) "." } } }
         (view.query.listing(COLUMNS, found, row))
         p.muted { "The numbers cover all routes of a service, since the edges have started. " code { "skep route logs" } " shows each request." }
@@ -71,7 +72,7 @@ pub(super) async fn sites(view: &ClusterView<'_>, services: &[ServiceSummary]) -
         .card.padded { ul.row {
             @for entry in sites.take(SITES_MAX) {
                 @let Badge(tone, name) = state(entry).beside(&entry.service, services);
-                li { a.chip.(tone.class()) href=(entry.url) title=(name) target="_blank" rel="noreferrer" { (tone.icon()) (entry.url) } }
+                li { a.chip.(tone.class()) href=(entry.url) title=(name) target="_blank" rel="noreferrer" { (tone_icon(tone)) (entry.url) } }
             }
             @if list.routes.len() > SITES_MAX { li { a href="/ui/routes" { "All " (list.routes.len()) " routes" } } }
         } }
@@ -97,7 +98,7 @@ fn row(entry: &pb::RouteEntry) -> [Html; 8] {
     [
         html! { @if entry.url.contains('*') { (entry.url) } @else { a href=(entry.url) target="_blank" rel="noreferrer" { (entry.url) } } },
         link("services", &entry.service),
-        html! { span title=(entry.message) { (state(entry)) } },
+        html! { span title=(entry.message) { (badge(state(entry))) } },
         certificate(entry),
         commas(traffic.map(|it| it.requests)),
         commas(traffic.map(|it| it.client_errors)),
@@ -109,7 +110,7 @@ fn row(entry: &pb::RouteEntry) -> [Html; 8] {
 /// Shows the certificate of the host, unless that of a redirected host needs attention.
 fn certificate(entry: &pb::RouteEntry) -> Html {
     let worst = entry.certificates.iter().min_by_key(|it| it.state() == CertificateState::Valid);
-    let Some(status) = worst else { return Badge(Tone::Idle, "No TLS").to_html() };
+    let Some(status) = worst else { return badge(Badge(Tone::Idle, "No TLS")) };
     let state = match status.state() {
         CertificateState::Valid => Badge(Tone::Good, "Valid"),
         CertificateState::Pending => Badge(Tone::Busy, "Ordered"),
@@ -123,5 +124,5 @@ fn certificate(entry: &pb::RouteEntry) -> Html {
         CertificateSource::Secret => "secret",
         CertificateSource::Unspecified => "",
     };
-    html! { (state) " " small title=(status.issuer) { (source) @if status.not_after > 0 { ", expiry " (time(status.not_after)) } } }
+    html! { (badge(state)) " " small title=(status.issuer) { (source) @if status.not_after > 0 { ", expiry " (time(status.not_after)) } } }
 }

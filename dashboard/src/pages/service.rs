@@ -9,7 +9,10 @@ use tonic::Status;
 
 use super::{Tab, lists, routes, settings, task};
 use crate::actions::PageAction;
-use crate::html::{Badge, Tone, bar, commas, duration, facts, labels, link, missing, prose, table, time};
+use crate::findings;
+use crate::html::{
+    Badge, Paging, Tone, badge, bar, commas, duration, facts, labels, link, missing, prose, table, time,
+};
 use crate::layout::WebPage;
 use crate::summary::{ServiceSummary, run_state, word};
 use crate::view::ClusterView;
@@ -29,7 +32,7 @@ pub(super) fn row(service: &ServiceSummary) -> [Html; 6] {
     let tasks = html! { (bar(state.0, ready.into(), desired.into())) (ready) "/" (desired) };
     [
         link("services", &service.spec.name),
-        state.to_html(),
+        badge(state),
         tasks,
         service.mode().to_html(),
         service.image().to_html(),
@@ -108,7 +111,7 @@ async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Html {
         .iter()
         .map(|mount| format!("{} {} at {}", word(mount.kind()), mount.source, mount.target));
     html! {
-        (problems::list(found))
+        (findings::list(view, found))
         div { @for warning in warnings { .banner.idle { (prose(warning)) } } }
         (update)
         (facts(&[
@@ -169,7 +172,7 @@ pub(super) async fn update(view: &ClusterView<'_>, service: &ServiceSummary) -> 
 fn runs(job: &pb::JobStatus) -> Html {
     let rows = job.runs.iter().rev().map(|run| {
         let took = commas(run.ended_at.checked_sub(run.started_at).map(duration));
-        [run.iteration.to_html(), run_state(run).to_html(), time(run.started_at), took, prose(&run.message)]
+        [run.iteration.to_html(), badge(run_state(run)), time(run.started_at), took, prose(&run.message)]
     });
     table(["Run", "State", "Started", "Duration", "Reason"], rows)
 }
@@ -183,10 +186,10 @@ async fn history(view: &ClusterView<'_>, service: &ServiceSummary) -> Result<Htm
                 .row {
                     h3 { "Version " (record.spec_version) }
                     @match record.outcome() {
-                        SpecOutcome::Completed if !record.failure.is_empty() => (Badge(Tone::Bad, "Failed")),
-                        SpecOutcome::Completed => (Badge(Tone::Good, "Completed")),
-                        SpecOutcome::Failed => (Badge(Tone::Bad, "Failed")),
-                        SpecOutcome::Paused => (Badge(Tone::Warning, "Paused")),
+                        SpecOutcome::Completed if !record.failure.is_empty() => (badge(Badge(Tone::Bad, "Failed"))),
+                        SpecOutcome::Completed => (badge(Badge(Tone::Good, "Completed"))),
+                        SpecOutcome::Failed => (badge(Badge(Tone::Bad, "Failed"))),
+                        SpecOutcome::Paused => (badge(Badge(Tone::Warning, "Paused"))),
                         SpecOutcome::Unfinished => {}
                     }
                     small { (time(record.created_at)) @if record.restores > 0 { " · restores version " (record.restores) } }

@@ -14,8 +14,10 @@ use tonic::Status;
 
 use super::{Tab, lists, routes, service, task};
 use crate::actions::PageAction;
+use crate::findings;
 use crate::html::{
-    Badge, ROWS_MAX, Tone, bar, commas, duration, empty, encode, facts, link, missing, prose, table, time, url,
+    Badge, Paging, ROWS_MAX, Tone, badge, bar, commas, duration, empty, encode, facts, link, missing, prose, table,
+    time, url,
 };
 use crate::layout::WebPage;
 use crate::summary::{ServiceSummary, revision_state};
@@ -51,13 +53,13 @@ impl StackSummary {
             ..service.spec.task.clone().unwrap_or_default()
         };
         let word = stack_word(self.services.iter().map(task));
-        html! { @if word != "no" { " " (Badge(Tone::Idle, if word == "yes" { "Confined" } else { "Partly confined" })) } }
+        html! { @if word != "no" { " " (badge(Badge(Tone::Idle, if word == "yes" { "Confined" } else { "Partly confined" }))) } }
     }
 
     /// Returns the badge of a stack whose follower is paused.
     fn pause(&self) -> Html {
         let is_paused = self.follower.iter().flat_map(|it| &it.stacks).any(|entry| entry.pause.is_some());
-        html! { @if is_paused { " " (Badge(Tone::Idle, "Paused")) } }
+        html! { @if is_paused { " " (badge(Badge(Tone::Idle, "Paused"))) } }
     }
 
     fn state(&self) -> Badge {
@@ -162,7 +164,7 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
             let tasks = html! { (bar(stack.state().0, ready, desired)) (ready) "/" (desired) };
             [
                 link("stacks", name),
-                html! { (stack.state()) (stack.confinement()) (stack.pause()) },
+                html! { (badge(stack.state())) (stack.confinement()) (stack.pause()) },
                 tasks,
                 stack.services.len().to_html(),
                 commas(last.map(|last| last.number)),
@@ -216,7 +218,7 @@ async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Htm
         None => Html::default(),
     };
     html! {
-        (problems::list(found))
+        (findings::list(view, found))
         .grid hidden[updates.is_empty()] { @for update in &updates { (update) } }
         @if let Some(last) = stack.revisions.last() {
             (facts(&[
@@ -249,7 +251,7 @@ async fn history(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Ht
             section.card.padded {
                 .row {
                     h3 { "Revision " (revision.number) }
-                    (revision_state(revision))
+                    (badge(revision_state(revision)))
                     small {
                         (time(revision.created_at))
                         @if !revision.author.is_empty() { " · by " (revision.author) }

@@ -4,7 +4,7 @@ use maud::{Html, ToHtml, html};
 use skep_proto::pb;
 use tonic::Status;
 
-use crate::html::{ROWS_MAX, commas, empty, facts, link, missing, prose, table, time, url};
+use crate::html::{Paging, ROWS_MAX, badge, commas, empty, facts, link, missing, prose, table, time, url};
 use crate::layout::WebPage;
 use crate::summary::{TaskSummary, id_text};
 use crate::view::ClusterView;
@@ -21,7 +21,7 @@ pub(super) async fn section(view: &ClusterView<'_>, selection: pb::ListTasksRequ
         let name = html! { a href=(task.url()) { (task.name()) } };
         [
             name,
-            task.state().to_html(),
+            badge(task.state()),
             node_link(task),
             task.task.spec_version.to_html(),
             time(task.changed_at()),

@@ -13,7 +13,7 @@ use tonic::{Response, Status, Streaming};
 use crate::chart::ReleaseMark;
 use crate::client::{UserChannel, explain, within};
 use crate::colors;
-use crate::html::{Badge, ROWS_MAX, Tone, clock, empty, encode, now_ms, prose, shorten, table, url};
+use crate::html::{Badge, ROWS_MAX, Tone, badge, clock, empty, encode, now_ms, prose, shorten, table, url};
 use crate::layout::WebPage;
 use crate::past_chart::ChartRange;
 use crate::summary::task_name;
@@ -282,7 +282,7 @@ fn event_table(events: &[pb::TimelineEvent], link: &dyn Fn(u64, u64) -> String) 
             html! { @if event.is_open { "not ended" } @else if event.until != 0 { (clock(event.until, is_exact)) } };
         [
             html! { a href=(around) { (clock(event.at, is_exact)) } },
-            kind.to_html(),
+            badge(kind),
             shorten(&event.sentence()).to_html(),
             end,
         ]

@@ -5,7 +5,7 @@ use skep_proto::model::data::source_text;
 use skep_proto::pb::{self, BackupTargetMode};
 
 use super::Finding;
-use crate::html::{Tone, duration, encode, quote};
+use crate::words::{Tone, duration, encode, quote};
 
 /// The first copy of the managers' state is missing after this time.
 const FIRST_COPY_MS: u64 = 300_000;
@@ -135,7 +135,8 @@ fn unprotected(data: &pb::VolumeBackup, has_target: bool) -> Finding {
     )
 }
 
-pub(crate) fn is_overdue(status: &pb::RepositoryStatus, now: u64) -> bool {
+/// Returns whether a snapshot should have been stored by now.
+pub fn is_overdue(status: &pb::RepositoryStatus, now: u64) -> bool {
     (1..=now).contains(&status.overdue_at)
 }
 

@@ -6,8 +6,8 @@ use skep_proto::model::stack::stack_of;
 use skep_proto::pb::{self, Availability, SymptomKind};
 
 use super::Finding;
-use crate::html::{Tone, url};
 use crate::summary::{NodeSummary, ServiceSummary};
+use crate::words::{Tone, url};
 
 /// Confined tasks avoid such a node while another one can map ids, unless it has their data. A manager also builds.
 pub(super) fn of_confinement(services: &[ServiceSummary], nodes: &[NodeSummary]) -> Vec<Finding> {

@@ -3,7 +3,7 @@
 use skep_proto::pb;
 
 use super::Finding;
-use crate::html::{Tone, encode, quote};
+use crate::words::{Tone, encode, quote};
 
 /// Damage also counts for a volume that gets no further snapshots, because a user may still restore it.
 pub(super) fn of_volume(volume: &pb::VolumeBackup) -> Vec<Finding> {

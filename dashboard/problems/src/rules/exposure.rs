@@ -6,8 +6,8 @@ use skep_proto::model::{PortConfig, PublishMode, ServiceSpec};
 use skep_proto::pb::{self, DataPathEncryption};
 
 use super::Finding;
-use crate::html::{Tone, url};
 use crate::summary::{NodeSummary, ServiceSummary};
+use crate::words::{Tone, url};
 
 /// Returns a problem for each port that a deploy would have made private. `is_deployed` accepts the stacks of `skep`.
 pub(super) fn of_ports(service: &ServiceSummary, is_deployed: impl Fn(&str) -> bool) -> Vec<Finding> {

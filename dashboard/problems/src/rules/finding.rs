@@ -1,22 +1,51 @@
-//! One problem, as a part of a page and as a message of the API.
+//! One problem, for a page or as a message of the API.
 
-use maud::{Html, ToHtml, html};
 use skep_proto::pb::{self, ProblemSeverity};
 
-use crate::html::{Tone, prose, shorten};
+use crate::words::{Tone, shorten};
 
 /// Maximum number of services whose reasons a page reads, and of problems that it shows.
-pub(crate) const SHOWN_MAX: usize = 20;
+pub const SHOWN_MAX: usize = 20;
 
-pub(crate) struct Finding {
+/// A way to learn more about a problem, or to end it. A page shows it as a button.
+#[derive(Debug)]
+pub enum Offer {
+    /// Read the output of a failed task.
+    LastLogs {
+        /// The page of the task.
+        url: String,
+    },
+    /// Start the services of the node with this id elsewhere, on their last snapshots.
+    Recover(String),
+    /// Start the service with this name on a copy of its data.
+    UseCopy(String),
+    /// Start this service without its data.
+    StartEmpty(String),
+    /// Continue the paused update of this service.
+    Resume(String),
+    /// Roll the paused update of this service back.
+    Abort(String),
+    /// Run this job again.
+    Run(String),
+}
+
+/// The result of a rule.
+#[derive(Debug)]
+pub struct Finding {
     /// Stays the same while the texts change.
     pub id: String,
+    /// How bad it is.
     pub tone: Tone,
+    /// What is wrong.
     pub title: String,
+    /// The page of the object.
     pub url: String,
+    /// Why it is wrong.
     pub reason: String,
+    /// What to do.
     pub advice: String,
-    pub buttons: Html,
+    /// The ways out that a page can start.
+    pub offers: Vec<Offer>,
     /// The problem is likely to end by itself, so a notification waits longer.
     pub may_pass: bool,
 }
@@ -30,7 +59,7 @@ impl Finding {
             url: url.into(),
             reason: String::new(),
             advice: String::new(),
-            buttons: Html::default(),
+            offers: Vec::new(),
             may_pass: false,
         }
     }
@@ -58,31 +87,6 @@ impl Finding {
             reason: shorten(&self.reason),
             advice: shorten(&self.advice),
             may_pass: self.may_pass,
-        }
-    }
-}
-
-impl ToHtml for Finding {
-    fn append_html_to(&self, output: &mut maud::Output) {
-        output.push(html! {
-            li.problem.(self.tone.class()) {
-                (self.tone.icon())
-                div { h3 { a href=(self.url) { (self.title) } } (prose(&self.reason)) .muted.advice { (prose(&self.advice)) } }
-                .row { (self.buttons) }
-            }
-        });
-    }
-}
-
-/// Shows problems, worst first.
-pub(crate) fn list(mut problems: Vec<Finding>) -> Html {
-    problems.sort_by_key(|problem| problem.tone);
-    html! {
-        ul #problems .card hidden[problems.is_empty()] {
-            @for problem in problems.iter().take(SHOWN_MAX) { (problem) }
-            @if problems.len() > SHOWN_MAX {
-                li.empty { (problems.len() - SHOWN_MAX) " more. " code { "skep problems" } " prints all of them." }
-            }
         }
     }
 }

@@ -7,8 +7,8 @@ use skep_proto::model::text::shorten;
 use skep_proto::pb::{self, FollowState};
 
 use super::Finding;
-use crate::html::{Tone, now_ms, url};
 use crate::summary::ServiceSummary;
+use crate::words::{Tone, now_ms, url};
 
 /// A follower without a manager is a problem after this time.
 const UNSEEN_MS: u64 = 5 * 60 * 1_000;
@@ -23,7 +23,7 @@ const REASON_BYTES_MAX: usize = 900;
 const ERROR_PREFIX: &str = "skep: ";
 
 /// Adds the problems of a follower. That of a commit replaces that of its deploy, which has no log.
-pub(crate) fn add_follower(found: &mut Vec<Finding>, follower: &pb::Follower) {
+pub fn add_follower(found: &mut Vec<Finding>, follower: &pb::Follower) {
     let is_told = |entry: &&pb::FollowedStack| entry.has_failed() || !entry.cancelled_by.is_empty();
     for entry in follower.stacks.iter().filter(|_| !follower.is_paused).filter(is_told) {
         found.retain(|problem| !problem.id.starts_with(&format!("deploy/{}/", entry.stack)));

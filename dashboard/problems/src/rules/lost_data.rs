@@ -1,19 +1,15 @@
 //! The problems of data on a node that is down, and of a copy that has returned with its node.
 
-use maud::html;
 use skep_common::kept_volume::KEPT_SERVICE_ID;
 use skep_proto::model::data::{ImageVolumeSource, is_path};
 use skep_proto::pb::{self, NodeState, RecoveryStage};
 
-use super::Finding;
-use crate::actions::PageAction;
-use crate::html::{Tone, duration, encode, quote, url};
+use super::{Finding, Offer};
 use crate::summary::{NodeSummary, id_text};
-use crate::view::ClusterView;
+use crate::words::{Tone, duration, encode, quote, url};
 
 /// Gives the problem of a node that is down the command for its data, if a service has snapshots of any.
 pub(super) fn offer_recovery(
-    view: &ClusterView<'_>,
     found: &mut Vec<Finding>,
     node: &NodeSummary,
     (volumes, notes): (&[pb::VolumeBackup], &[pb::RecoveryNote]),
@@ -40,7 +36,7 @@ pub(super) fn offer_recovery(
             node.status.address,
             quote(node.name())
         );
-        problem.buttons = html! { (problem.buttons) (PageAction::Recover.button(view, &node.id)) };
+        problem.offers.push(Offer::Recover(node.id.clone()));
     }
     // These snapshots fail for the same reason.
     let prefixes: Vec<String> = volumes.iter().filter(is_saved).map(|it| format!("snapshot/{}/", it.name)).collect();
@@ -60,7 +56,7 @@ pub(super) fn add_recoveries(found: &mut Vec<Finding>, notes: &[pb::RecoveryNote
 }
 
 /// Returns the problem of a recovery that is ahead, under way, stuck, or just over.
-pub(crate) fn of_recovery(note: &pb::RecoveryNote) -> Finding {
+pub fn of_recovery(note: &pb::RecoveryNote) -> Finding {
     let pb::RecoveryNote { stack, node_name: node, text, advice, .. } = note;
     let subject = if stack.is_empty() { note.services.join(", ") } else { stack.clone() };
     let (kind, tone, title) = match note.stage() {

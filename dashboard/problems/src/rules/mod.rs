@@ -27,16 +27,16 @@ use skep_proto::pb;
 use tonic::Status;
 
 use crate::client::UserClient;
-use crate::html::{Tone, now_ms};
 use crate::summary::{NodeSummary, ServiceSummary};
 use crate::view::{ClusterView, PageQuery, ReplyCache};
-pub(crate) use backups::is_overdue;
-pub(crate) use finding::{Finding, SHOWN_MAX, list};
-pub(crate) use follow::add_follower;
-pub(crate) use lost_data::of_recovery;
-pub(crate) use nodes::of_node;
-pub(crate) use routes::{failing_tone, of_routes};
-pub(crate) use services::{of_services, of_stack};
+use crate::words::{Tone, now_ms};
+pub use backups::is_overdue;
+pub use finding::{Finding, Offer, SHOWN_MAX};
+pub use follow::add_follower;
+pub use lost_data::of_recovery;
+pub use nodes::of_node;
+pub use routes::{failing_tone, of_routes};
+pub use services::{of_services, of_stack};
 
 /// The id of the problem that the webhook accepts no messages.
 pub const UNDELIVERED_ID: &str = "swarm/notifications";
@@ -65,7 +65,10 @@ pub fn list_problems(daemon: ApiLink) -> BoxFuture<'static, Result<pb::ProblemLi
 }
 
 /// Applies all rules.
-pub(crate) async fn of_swarm(
+///
+/// # Errors
+/// If the managers do not answer a question that all rules need.
+pub async fn of_swarm(
     view: &ClusterView<'_>,
     services: &[ServiceSummary],
     nodes: &[NodeSummary],
@@ -113,7 +116,7 @@ pub(crate) async fn of_swarm(
         found.retain(|problem| !backups::follows_from_outage(problem));
     }
     let notes = view.recoveries().await;
-    nodes.iter().for_each(|node| lost_data::offer_recovery(view, &mut found, node, (&volumes, &notes)));
+    nodes.iter().for_each(|node| lost_data::offer_recovery(&mut found, node, (&volumes, &notes)));
     lost_data::add_recoveries(&mut found, &notes);
     Ok(found)
 }
@@ -134,7 +137,8 @@ async fn settled_routes(view: &ClusterView<'_>, services: &[ServiceSummary]) -> 
     Ok(list)
 }
 
-pub(crate) fn of_backups(targets: &[pb::BackupTarget], volumes: &[pb::VolumeBackup]) -> Vec<Finding> {
+/// Returns the problems of backup targets and of the snapshots of volumes.
+pub fn of_backups(targets: &[pb::BackupTarget], volumes: &[pb::VolumeBackup]) -> Vec<Finding> {
     let now = now_ms();
     let in_targets = targets.iter().filter_map(|target| backups::of_target(target, now));
     let in_volumes = volumes.iter().flat_map(|volume| backups::of_volume(volume, targets, now));

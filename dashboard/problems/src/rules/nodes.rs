@@ -7,8 +7,8 @@ use skep_proto::model::node_copy::{COPY_CURE, copy_reason};
 use skep_proto::pb::{self, NodeState};
 
 use super::Finding;
-use crate::html::{Tone, duration, now_ms, size, url};
 use crate::summary::{NodeSummary, is_almost_full};
+use crate::words::{Tone, duration, now_ms, size, url};
 
 /// Writes begin to fail before the last bytes are used. PostgreSQL needs this much for one file of its log.
 const FULL_BELOW_BYTES: u64 = 16 << 20;
@@ -42,7 +42,7 @@ pub(super) fn of_quorum(nodes: &[NodeSummary]) -> Option<Finding> {
 }
 
 /// Returns all problems of a node. The rules for a firewall need the `ports` of the swarm.
-pub(crate) fn of_node(node: &NodeSummary, ports: Option<&SwarmPorts>) -> Vec<Finding> {
+pub fn of_node(node: &NodeSummary, ports: Option<&SwarmPorts>) -> Vec<Finding> {
     let disks = node.entry.data_disks.iter().filter_map(|disk| of_data_disk(node, disk));
     let network = of_address(node).or_else(|| of_paths(node, ports));
     of_machine(node)

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use skep_proto::pb::{self, CertificateSource, CertificateState, RouteState};
 
 use super::Finding;
-use crate::html::{Tone, duration, encode, quote, url};
+use crate::words::{Tone, duration, encode, quote, url};
 
-pub(crate) fn of_routes(list: &pb::RouteList, now: u64) -> Vec<Finding> {
+/// Returns the problems of routes, edges and certificates.
+pub fn of_routes(list: &pb::RouteList, now: u64) -> Vec<Finding> {
     let mut found: Vec<_> = list.failed_edges.iter().map(of_edge).collect();
     // One edge that cannot run is one problem, although it concerns all routes.
     found.extend(list.routes.iter().filter(|entry| !entry.has_failed_edge).filter_map(of_route));
@@ -38,7 +39,7 @@ fn of_route(entry: &pb::RouteEntry) -> Option<Finding> {
 }
 
 /// Returns how serious the failures of a route are.
-pub(crate) fn failing_tone(entry: &pb::RouteEntry) -> Tone {
+pub fn failing_tone(entry: &pb::RouteEntry) -> Tone {
     if entry.is_mostly_failing { Tone::Bad } else { Tone::Warning }
 }
 

@@ -1,15 +1,13 @@
 //! The problems of services, jobs and deploys.
 
 use futures_util::future::join_all;
-use maud::{Html, html};
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb::{self, RunState, StackState, SymptomKind, TaskState};
 
-use super::Finding;
-use crate::actions::PageAction;
-use crate::html::{Tone, now_ms, quote, url};
+use super::{Finding, Offer};
 use crate::summary::{ServiceSummary, TaskSummary, id_text};
 use crate::view::ClusterView;
+use crate::words::{Tone, now_ms, quote, url};
 
 /// Number of the newest failed tasks that are searched for the cause of a failed deploy.
 const FAILURES_MAX: u32 = 200;
@@ -17,7 +15,8 @@ const FAILURES_MAX: u32 = 200;
 /// A deploy that was rolled back stays a problem for this time, or until the next deploy.
 const ROLLBACK_SHOWN_MS: u64 = 3_600_000;
 
-pub(crate) async fn of_stack(view: &ClusterView<'_>, name: &str, revisions: &[pb::StackRevision]) -> Option<Finding> {
+/// Returns the problem of a stack whose last deploy has failed, or was rolled back recently.
+pub async fn of_stack(view: &ClusterView<'_>, name: &str, revisions: &[pb::StackRevision]) -> Option<Finding> {
     let (revision, what) = match revisions {
         [.., last] if last.state() == StackState::Failed => (last, "failed"),
         [.., undone, last]
@@ -34,24 +33,20 @@ pub(crate) async fn of_stack(view: &ClusterView<'_>, name: &str, revisions: &[pb
     let request = pb::ListTasksRequest { service_labels, only_failed: true, limit: FAILURES_MAX, ..Default::default() };
     let failed = view.tasks(request).await.unwrap_or_default();
     let is_named = |task: &TaskSummary| revision.message().split(' ').any(|word| word == task.entry.service_name);
-    let buttons = last_logs(failed.iter().find(|task| task.changed_at() >= revision.created_at && is_named(task)));
+    let logs = last_logs(failed.iter().find(|task| task.changed_at() >= revision.created_at && is_named(task)));
     Some(
-        Finding { buttons, ..problem }
+        Finding { offers: Vec::from_iter(logs), ..problem }
             .because(revision.message(), "remove the cause, and run `skep stack deploy` again"),
     )
 }
 
-fn last_logs(cause: Option<&TaskSummary>) -> Html {
+fn last_logs(cause: Option<&TaskSummary>) -> Option<Offer> {
     let failed = cause.filter(|task| matches!(task.status.state(), TaskState::Failed | TaskState::Complete));
-    html! { @if let Some(task) = failed { a.button href=(task.url()) { "Last logs" } } }
+    failed.map(|task| Offer::LastLogs { url: task.url() })
 }
 
 /// Returns the problems of these services.
-pub(crate) async fn of_services(
-    view: &ClusterView<'_>,
-    services: &[ServiceSummary],
-    explained_max: usize,
-) -> Vec<Finding> {
+pub async fn of_services(view: &ClusterView<'_>, services: &[ServiceSummary], explained_max: usize) -> Vec<Finding> {
     let (mut explained, mut others) = (Vec::new(), Vec::new());
     for service in services {
         match symptom(service) {
@@ -170,26 +165,28 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
         problem.advice = "roll back, or remove the cause and resume the update".to_owned();
     }
     problem = problem.with_undo(service.symptom(SymptomKind::Crashes).map_or("", |it| &it.undo));
-    problem.buttons = html! {
-        (last_logs(cause))
-        @if waits_for_data { (data_buttons(view, name, &progress).await) }
-        @if service.is_paused() { (PageAction::Resume.button(view, name)) (PageAction::Abort.button(view, name)) }
-        @if service.job.is_some() && problem.tone == Tone::Bad { (PageAction::Run.button(view, name)) }
-    };
+    problem.offers.extend(last_logs(cause));
+    if waits_for_data {
+        problem.offers.extend(data_offers(view, name, &progress).await);
+    }
+    if service.is_paused() {
+        problem.offers.extend([Offer::Resume(name.to_owned()), Offer::Abort(name.to_owned())]);
+    }
+    if service.job.is_some() && problem.tone == Tone::Bad {
+        problem.offers.push(Offer::Run(name.to_owned()));
+    }
     Some(problem)
 }
 
 /// Offers the ways out that the managers name for a service that waits for its data.
-async fn data_buttons(view: &ClusterView<'_>, name: &str, progress: &pb::ServiceProgress) -> Html {
+async fn data_offers(view: &ClusterView<'_>, name: &str, progress: &pb::ServiceProgress) -> Vec<Offer> {
     let waits = || progress.slots.iter().filter_map(|slot| slot.data_wait.as_ref());
     let nodes = view.nodes().await.unwrap_or_default();
-    html! {
-        @for node in nodes.iter().filter(|node| waits().any(|wait| wait.lost_node == node.name())) {
-            (PageAction::Recover.button(view, &node.id))
-        }
-        @if waits().any(|wait| wait.has_copy) { (PageAction::UseCopy.button(view, name)) }
-        (PageAction::StartEmpty.button(view, name))
-    }
+    let lost = nodes.iter().filter(|node| waits().any(|wait| wait.lost_node == node.name()));
+    let mut offers: Vec<Offer> = lost.map(|node| Offer::Recover(node.id.clone())).collect();
+    offers.extend(waits().any(|wait| wait.has_copy).then(|| Offer::UseCopy(name.to_owned())));
+    offers.push(Offer::StartEmpty(name.to_owned()));
+    offers
 }
 
 /// Returns whether a task has no node while its predecessor is stopping, which may have the port or the room.
