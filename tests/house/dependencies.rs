@@ -7,7 +7,8 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::{CLIENT, CRATES, report, root};
+use super::layout::package;
+use super::{CRATES, report, root};
 
 /// The only source of dependencies.
 const SOURCE: &str = "registry+https://github.com/rust-lang/crates.io-index";
@@ -76,7 +77,7 @@ fn builds(arguments: &[&str]) -> BTreeSet<String> {
 #[test]
 fn binary_and_tests_of_each_crate_share_their_builds() {
     let shared = builds(&["--workspace"]);
-    let packages = CRATES.map(|(name, _)| format!("--package=skep-{}", name.replace('/', "-")));
+    let packages = CRATES.map(|(folder, _)| format!("--package={}", package(folder)));
     let mut problems = Vec::new();
     for selection in packages.iter().map(String::as_str).chain(["--edges=no-dev"]) {
         for build in builds(&[selection]).difference(&shared) {
@@ -84,19 +85,6 @@ fn binary_and_tests_of_each_crate_share_their_builds() {
         }
     }
     report(&problems);
-}
-
-/// A crate may use only the crates of its line in `CRATES`, so this rule also covers indirect uses.
-#[test]
-fn client_uses_no_crate_of_a_node() {
-    let manifest = fs::read_to_string(root().join("Cargo.toml")).unwrap();
-    let on_all_systems = manifest.split("\n[dependencies]\n").nth(1).unwrap().split("\n[").next().unwrap();
-    let of_binary = on_all_systems.lines().filter_map(|line| line.strip_prefix("skep-")?.split(['.', ' ']).next());
-    let of_crates = CRATES.into_iter().filter(|(name, _)| CLIENT.contains(name)).flat_map(|(_, allowed)| allowed);
-    let used: BTreeSet<&str> = of_binary.chain(of_crates.copied()).collect();
-    assert!(used.contains("client"), "Cargo.toml has another format");
-    let foreign = used.iter().filter(|name| !CLIENT.contains(name));
-    report(&foreign.map(|name| format!("the client must not use {name}")).collect::<Vec<_>>());
 }
 
 #[test]

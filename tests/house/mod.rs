@@ -3,83 +3,18 @@
 //! CONTRIBUTING.md explains the rules.
 
 mod dependencies;
-mod frozen_rules;
+mod layout;
+mod old_levels;
 mod pages;
 mod sentences;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The folder of each crate, with the folders of the crates that it may use besides `common`,
-/// `image/reference` and `wire`.
-const CRATES: [(&str, &[&str]); 21] = [
-    ("common", &[]),
-    ("image/reference", &[]),
-    ("wire", &[]),
-    ("proto", &[]),
-    ("api", &["proto"]),
-    ("image", &[]),
-    ("network", &[]),
-    ("backup", &[]),
-    ("edge", &[]),
-    ("runtime", &["image", "network"]),
-    ("engine", &["image", "network", "runtime"]),
-    ("builder", &["image", "network", "runtime", "engine"]),
-    ("history", &["proto", "runtime"]),
-    ("compose", &["proto"]),
-    ("dashboard", &["proto", "api"]),
-    ("manager", &["proto", "api"]),
-    ("agent", &["proto", "api", "edge", "image", "network", "runtime", "engine", "history"]),
-    ("docker", &["proto", "api", "image", "network", "runtime", "engine", "builder"]),
-    (
-        "daemon",
-        &[
-            "proto",
-            "api",
-            "image",
-            "network",
-            "runtime",
-            "engine",
-            "builder",
-            "backup",
-            "edge",
-            "history",
-            "compose",
-            "manager",
-            "agent",
-            "docker",
-            "dashboard",
-        ],
-    ),
-    ("client", &["proto", "api", "compose", "dashboard"]),
-    (
-        "cli",
-        &[
-            "proto",
-            "api",
-            "image",
-            "network",
-            "runtime",
-            "engine",
-            "builder",
-            "backup",
-            "edge",
-            "compose",
-            "manager",
-            "agent",
-            "docker",
-            "dashboard",
-            "daemon",
-            "client",
-        ],
-    ),
-];
-
-/// The crates of the client, which also runs on macOS.
-const CLIENT: [&str; 8] = ["api", "client", "common", "compose", "dashboard", "image/reference", "proto", "wire"];
+use layout::CRATES;
 
 /// The crates whose decisions the simulator runs.
-const SIMULATED: [&str; 3] = ["proto", "manager", "agent"];
+const SIMULATED: [&str; 6] = ["proto", "manager", "manager/state", "manager/swarm", "manager/platform", "agent"];
 
 /// In a simulated crate, only files and folders with these names may do I/O.
 const DRIVERS: [&str; 7] = ["run", "service", "client", "disk", "net", "sys", "executor"];
@@ -165,74 +100,11 @@ fn only_listed_source_files_may_contain_io_code() {
     report(&problems);
 }
 
-#[test]
-fn crates_have_no_forbidden_dependencies() {
-    let mut problems = Vec::new();
-    for (name, allowed) in CRATES {
-        let manifest = fs::read_to_string(root().join(name).join("Cargo.toml")).unwrap();
-        for used in manifest.lines().filter_map(|line| line.strip_prefix("skep-")?.split(['.', ' ']).next()) {
-            if !["common", "image-reference", "wire", "features"].contains(&used) && !allowed.contains(&used) {
-                problems.push(format!("{name} must not use {used}"));
-            }
-        }
-    }
-    report(&problems);
-}
-
-#[test]
-fn manager_components_do_not_depend_on_each_other() {
-    let components = [
-        "access",
-        "orchestrator",
-        "routes",
-        "scheduler",
-        "allocator",
-        "autoscaler",
-        "dispatcher",
-        "ca",
-        "certificates",
-        "api",
-        "backups",
-        "follow",
-        "guard",
-        "history",
-        "images",
-        "requests",
-        "stack",
-        "volumes",
-        "forward",
-        "membership",
-        "raft",
-    ];
-    // These components answer users. Each may use those before it.
-    let layers = ["images", "requests", "routes", "guard", "history", "backups", "volumes", "stack", "follow", "api"];
-    let layer = |name: &str| layers.iter().position(|layer| *layer == name);
-    let may_use = |user: &str, used: &str| user == used || layer(used).is_some() && layer(used) < layer(user);
-    let mut problems = Vec::new();
-    for component in components {
-        let folder = root().join("manager/src").join(component);
-        if !folder.is_dir() {
-            continue;
-        }
-        for path in rust_files(&folder) {
-            let text = product_code(&path);
-            for (number, line) in code_lines(&text) {
-                for sibling in components.iter().filter(|sibling| !may_use(component, sibling)) {
-                    if line.contains(&format!("crate::{sibling}::")) || line.contains(&format!("crate::{sibling};")) {
-                        problems.push(format!("{}:{number}: {component} must not use {sibling}", path.display()));
-                    }
-                }
-            }
-        }
-    }
-    report(&problems);
-}
-
 /// macOS has no such files. A script that runs on a node may use them.
 #[test]
 fn commands_read_no_file_of_the_linux_kernel() {
     let mut problems = Vec::new();
-    for path in ["api", "client", "wire"].into_iter().flat_map(crate_files) {
+    for path in ["api", "cli/client", "common/wire"].into_iter().flat_map(crate_files) {
         let text = product_code(&path);
         let named = code_lines(&text).filter(|(_, line)| line.contains("\"/proc/") || line.contains("\"/sys/"));
         problems.extend(named.map(|(number, _)| format!("{}:{number}: only Linux has this file", path.display())));
@@ -244,7 +116,7 @@ fn commands_read_no_file_of_the_linux_kernel() {
 fn raft_crate_is_used_only_in_the_raft_folder() {
     let mut problems = Vec::new();
     for (name, _) in CRATES {
-        for path in crate_files(name).iter().filter(|p| !p.starts_with(root().join("manager/src/raft"))) {
+        for path in crate_files(name).iter().filter(|p| !p.starts_with(root().join("manager/state/src/raft"))) {
             let text = product_code(path);
             let named =
                 code_lines(&text).filter(|(_, line)| line.contains("raft::eraftpb") || line.contains("use raft::"));

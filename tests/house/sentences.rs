@@ -27,7 +27,8 @@ fn reads_sentence(line: &str) -> bool {
 #[test]
 fn no_sentence_decides() {
     let mut problems = Vec::new();
-    for path in ["manager", "dashboard"].into_iter().flat_map(crate_files).filter(|path| !path.ends_with(MIGRATION)) {
+    let crates = ["manager", "manager/state", "manager/swarm", "manager/platform", "dashboard", "dashboard/problems"];
+    for path in crates.into_iter().flat_map(crate_files).filter(|path| !path.ends_with(MIGRATION)) {
         for (number, _) in code_lines(&product_code(&path)).filter(|(_, line)| reads_sentence(line)) {
             problems.push(format!("{}:{number}: give this sentence a typed cause, and read that", path.display()));
         }
