@@ -2,8 +2,6 @@
 //!
 //! The mark is a label of the service, so a change restarts no task, and Docker's clients can set it.
 
-use std::collections::BTreeMap;
-
 use super::mount::clean_path;
 
 /// The label for all files that a service writes. `skep.cache.PATH` is for the volume at PATH.
