@@ -1,7 +1,7 @@
 //! Interrupts the loop of the agent at every possible step, and checks that all tasks still run in
 //! the end.
 //!
-//! The method is the same as for the loops of the leader (`manager/src/fixture/run/trial.rs`). The
+//! The method is the same as for the loops of the leader (`manager/fixture/run/trial.rs`). The
 //! test runs the real loop with paused time. The first run is interrupted after one step, the next
 //! run after two steps, and so on. The test ends when a run reaches the goal before it is
 //! interrupted. A step is one poll of the loop, or one message that the manager receives. An
