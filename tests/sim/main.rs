@@ -1,8 +1,8 @@
 //! The simulator: tests a whole cluster in one thread, with fake time, network, disks and
 //! containers. A seed determines everything that happens in a simulation.
 //!
-//! - **Real code:** all decisions. This includes the Raft members, the store, the leader's loops,
-//!   the dispatcher's sessions, and the state machines of the agents.
+//! - **Real code:** the Raft members, the store, the dispatcher's sessions, the state machines of the agents, and the
+//!   leader's decisions about tasks, stacks, data and [`backups`]. Routes, git followers and sleep are not simulated.
 //! - **Simulated:** everything that surrounds these decisions: the order of events ([`queue`]), the
 //!   network ([`net`]), the disks and threads of the Raft members ([`raft_thread`]), and the
 //!   containers ([`executor`]).
@@ -17,6 +17,7 @@
 //! CONTRIBUTING.md explains how to run many seeds, replay one, and add a fault or an invariant.
 
 mod agent;
+mod backups;
 mod calls;
 mod check;
 mod context;
@@ -84,4 +85,5 @@ fn simulator_replays_one_run_and_prints_its_events() {
 #[test]
 fn same_seed_gives_the_same_simulation() {
     run::run_twice(1..4);
+    run::run_twice(workload::RECOVERY_SEEDS + 1..workload::RECOVERY_SEEDS + 2);
 }

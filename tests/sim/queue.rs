@@ -30,6 +30,10 @@ pub(crate) enum ProposalOwner {
     Stacks,
     /// The loop that advances the moves of volumes, and the reports of nodes on these moves.
     VolumeMoves,
+    /// The loop for backups, and the restores of the operator, which take turns with it.
+    Backups,
+    /// The report of a node on a backup job, or a cancellation.
+    BackupCall,
     /// The dispatcher's loop that commits task reports and node states.
     BatchWriter,
     /// A change that the user has requested, with the number of the API call.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use skep_manager::feature::NEWEST;
 
@@ -16,9 +16,13 @@ use super::scenarios::REQUIRED;
 use super::simulation::{FAULT_INTERVAL_MAX, FAULT_INTERVAL_MAX_SHORT, Simulation, SimulationConfig};
 use super::time::SECOND;
 use super::upgrade::OLD;
+use super::workload::RECOVERY_SEEDS;
 
 /// Maximum number of log lines that are printed for a failed run.
 const SHOWN_LINES_MAX: usize = 120;
+
+/// A test plays one seed with recoveries for this many others.
+const SEEDS_PER_RECOVERY: u64 = 10;
 
 /// Share of clusters with 100 nodes, in permille.
 const LARGE_PERMILLE: u64 = 10;
@@ -34,6 +38,11 @@ const OLD_PERMILLE: u64 = 333;
 /// small clusters find as many errors as large ones in less time.
 fn simulation_config(seed: u64) -> SimulationConfig {
     let mut rng = SimRng::new(seed ^ 0x5151);
+    if seed > RECOVERY_SEEDS {
+        // Each new leader waits anew, so frequent faults would prevent all recoveries.
+        let (fault_time, fault_interval_max) = (rng.between(120, 240) * SECOND, rng.between(10, 40) * SECOND);
+        return SimulationConfig { managers: 3, agents: 6, version: NEWEST, fault_time, fault_interval_max };
+    }
     let (fault_time, fault_interval_max) = (rng.between(10, 60) * SECOND, FAULT_INTERVAL_MAX);
     let version = if rng.chance(OLD_PERMILLE) { OLD } else { NEWEST };
     if rng.chance(LARGE_PERMILLE) {
@@ -113,14 +122,10 @@ impl SeedTotals {
 }
 
 /// Runs the seeds, with one thread for each processor. The runs share no state.
-fn run_all(seeds: Range<u64>) -> SeedTotals {
-    let (next, totals) = (AtomicU64::new(seeds.start), Mutex::new(SeedTotals::default()));
+fn run_all(seeds: &[u64]) -> SeedTotals {
+    let (next, totals) = (AtomicUsize::new(0), Mutex::new(SeedTotals::default()));
     let work = || {
-        loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= seeds.end {
-                return;
-            }
+        while let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
             let outcome = run(seed, EventLog::default());
             totals.lock().expect("no thread panics while it holds the lock").add(seed, outcome);
         }
@@ -130,10 +135,13 @@ fn run_all(seeds: Range<u64>) -> SeedTotals {
     totals.into_inner().expect("no thread panicked while it held the lock")
 }
 
-/// Runs `count` seeds, and continues after failures. At the end, describes the first failure in
+/// Runs `count` seeds and their share of recoveries, and continues after failures. At the end, describes the first failure in
 /// full and lists all failures.
 pub(super) fn run_seeds(first: u64, count: u64) {
-    let SeedTotals { counts, mut failures } = run_all(first..first + count);
+    let recoveries = (first..).take_while(|_| first <= RECOVERY_SEEDS).map(|seed| RECOVERY_SEEDS + seed);
+    let recoveries = recoveries.take(usize::try_from(count / SEEDS_PER_RECOVERY).expect("few seeds"));
+    let seeds: Vec<u64> = recoveries.chain(first..first + count).collect();
+    let SeedTotals { counts, mut failures } = run_all(&seeds);
     failures.sort_by_key(|(seed, _)| *seed);
     println!("{count} seeds: {counts:?}");
     if let Some((seed, violation)) = failures.first() {
@@ -142,7 +150,8 @@ pub(super) fn run_seeds(first: u64, count: u64) {
         panic!("{}\n{} of {count} seeds:\n{}", describe_failure(*seed, violation), failures.len(), others.join("\n"));
     }
     let missing: Vec<&str> = REQUIRED.into_iter().filter(|name| counts.get(name).is_none_or(|it| *it == 0)).collect();
-    let has_all_workloads = count >= SEEDS_DEFAULT && std::env::var_os("SKEP_SIM_WORKLOAD").is_none();
+    let has_all_workloads =
+        count >= SEEDS_DEFAULT && first <= RECOVERY_SEEDS && std::env::var_os("SKEP_SIM_WORKLOAD").is_none();
     assert!(!has_all_workloads || missing.is_empty(), "no run has reached these situations: {missing:?}");
 }
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 /// The situations that must occur in the default seeds.
-pub(crate) const REQUIRED: [&str; 42] = [
+pub(crate) const REQUIRED: [&str; 47] = [
     "autoscaler steps",
     "autoscaler steps down",
     "backups restored",
@@ -28,12 +28,15 @@ pub(crate) const REQUIRED: [&str; 42] = [
     "preemptions",
     "programs started on their data",
     "rebalancing moves",
+    "recoveries cancelled",
+    "recoveries of several volumes",
     "restarts",
     "rollbacks",
     "scheduled runs",
     "secret versions",
     "secret versions that roll",
     "changes after their dependencies",
+    "snapshots stored",
     "stack deploys",
     "stack deploys completed",
     "stack deploys that prune",
@@ -47,6 +50,8 @@ pub(crate) const REQUIRED: [&str; 42] = [
     "volume moves",
     "volumes kept in a prune",
     "volumes moved with their rows",
+    "volumes recovered",
+    "volumes restored",
     "ways out taken",
 ];
 

@@ -9,6 +9,7 @@ use skep_proto::model::disconnect::CLOCK_ERROR_PERCENT_MAX;
 use skep_proto::model::{FeatureLevel, ManagerStatus, NodeId, NodeRole};
 
 use super::agent::{Observation, SimAgent};
+use super::backups::{self, SimTarget};
 use super::check::{self, InvariantChecker, Verdict, violated};
 use super::context::{EventLog, FaultSettings, SimContext};
 use super::data::Backup;
@@ -66,6 +67,8 @@ pub(crate) struct Simulation {
     pub(crate) checker: InvariantChecker,
     /// The last backup of the operator.
     pub(crate) backup: Option<Backup>,
+    /// The snapshots of volumes.
+    pub(crate) target: SimTarget,
     pub(crate) events: u64,
     /// Index of the newest log entry that any manager has applied.
     pub(super) newest_applied: u64,
@@ -117,6 +120,7 @@ impl Simulation {
             user: User::new(seed),
             checker: InvariantChecker::default(),
             backup: None,
+            target: SimTarget::default(),
             events: 0,
             newest_applied: 0,
             leaders: BTreeMap::new(),
@@ -144,7 +148,10 @@ impl Simulation {
         let task_history_limit = i32::try_from(self.ctx.rng.below(5)).unwrap_or(1);
         let cluster = new_cluster(task_history_limit, config.version);
         let mut changes = vec![Change::PutCluster(Box::new(cluster))];
-        let networks = crate::user::create_networks().collect();
+        let mut objects: Vec<Change> = crate::user::create_networks().collect();
+        if self.user.workload == Workload::Recovery {
+            objects.extend(backups::initial_changes());
+        }
         changes.extend(nodes.iter().enumerate().map(|(index, node)| {
             let mut node = new_node(*node);
             if index < self.managers.len() {
@@ -157,7 +164,7 @@ impl Simulation {
         for index in 0..self.managers.len() {
             self.managers[index].clock_error = self.random_clock_error();
         }
-        self.form_group([changes, networks].map(|changes| Transaction { changes, at }));
+        self.form_group([changes, objects].map(|changes| Transaction { changes, at }));
         self.user.initial_specs = self.newest_store().map(|store| specs_of(&store.read())).unwrap_or_default();
         for node in nodes {
             self.add_agent(node);
@@ -165,7 +172,7 @@ impl Simulation {
         self.ctx.schedule_in(SECOND, SimEvent::NextUserRequest);
         self.ctx.schedule_in(2 * SECOND, SimEvent::NextFault);
         self.ctx.schedule_in(2 * SECOND, SimEvent::NextUpgrade);
-        if self.user.workload == Workload::Data {
+        if matches!(self.user.workload, Workload::Data | Workload::Recovery) {
             self.ctx.schedule_in(SECOND, SimEvent::DataTick);
         }
     }

@@ -12,6 +12,10 @@ use super::requests::{self, SimRequest};
 use super::rng::SimRng;
 use super::{data, jobs, secrets, stacks};
 
+/// The seeds above this one have the workload with recoveries. Their runs are long, because the leader waits for
+/// half a minute before each recovery. So they have their own range, from which a test takes fewer seeds.
+pub(crate) const RECOVERY_SEEDS: u64 = 1_000_000_000;
+
 /// The features that a run uses in addition to plain services.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Workload {
@@ -27,10 +31,15 @@ pub(crate) enum Workload {
     Placement,
     /// Databases, and an operator who puts their data at risk.
     Data,
+    /// A stack with snapshots that asks for recoveries, and an operator who loses its machines.
+    Recovery,
 }
 
 impl Workload {
     pub(crate) fn of_seed(seed: u64) -> Self {
+        if seed > RECOVERY_SEEDS {
+            return Self::Recovery;
+        }
         if let Ok(name) = std::env::var("SKEP_SIM_WORKLOAD") {
             assert_eq!(name, "data", "SKEP_SIM_WORKLOAD can only select the workload with databases");
             return Self::Data;
@@ -52,6 +61,7 @@ impl Workload {
             Self::Secrets => secrets::random_request(rng, state, number),
             Self::Placement => random_placement_request(rng, state, number),
             Self::Data => Some(data::random_request(rng, state)),
+            Self::Recovery => Some(SimRequest::Read),
             Self::Plain | Self::Jobs => None,
         }
     }
@@ -65,7 +75,7 @@ impl Workload {
                 add_health_check(rng, spec);
             }
             Self::Placement => add_placement_rules(rng, state, spec),
-            Self::Plain | Self::Jobs | Self::Stacks | Self::Data => {}
+            Self::Plain | Self::Jobs | Self::Stacks | Self::Data | Self::Recovery => {}
         }
     }
 }

@@ -46,6 +46,7 @@ pub(crate) struct InvariantChecker {
     pub(super) stacks: stacks::StackChecker,
     pub(super) volumes: placement::VolumeChecker,
     pub(crate) data: super::DataChecker,
+    pub(super) recoveries: super::restores::RecoveryChecker,
     /// The tasks of a restored backup. Their nodes may be ahead of the stored state, or run them again.
     pub(crate) restored_tasks: BTreeSet<TaskId>,
     pub(crate) scenarios: Scenarios,
@@ -65,6 +66,7 @@ impl InvariantChecker {
         self.invariant_feature_level_never_falls(state)?;
         self.record_unavailable_nodes(state, changes);
         self.data.record_entry(state);
+        self.recoveries.check(state, &mut self.scenarios)?;
         let mut ended = Vec::new();
         let mut nodes = BTreeSet::new();
         let mut services = changes.services.clone();

@@ -75,7 +75,7 @@ fn key_of(agent: &SimAgent, data: &TaskData) -> SlotKey {
     (data.source.clone(), data.service_name.clone(), slot)
 }
 
-fn running(agent: &SimAgent) -> impl Iterator<Item = (TaskId, &TaskData)> {
+pub(super) fn running(agent: &SimAgent) -> impl Iterator<Item = (TaskId, &TaskData)> {
     let containers = agent.executor.containers.iter().filter(|(_, container)| container.phase == Phase::Running);
     containers.filter_map(|(task, container)| Some((*task, container.data.as_ref().filter(|it| it.is_database)?)))
 }
@@ -154,6 +154,13 @@ impl DataChecker {
     pub(crate) fn record_removal(&mut self, copy: &DataCopy, releases: bool) {
         for slot in self.slots.values_mut().filter(|slot| slot.copy == copy.id || slot.is_in(copy)) {
             (slot.is_erased, slot.may_leave) = (true, slot.may_leave || releases);
+        }
+    }
+
+    /// Notes that a snapshot has taken the place of a source. Its slots give up the rows since then.
+    pub(crate) fn record_installation(&mut self, source: &str) {
+        for (_, slot) in self.slots.iter_mut().filter(|(key, _)| key.0 == source) {
+            (slot.is_erased, slot.may_leave) = (true, true);
         }
     }
 

@@ -9,7 +9,8 @@
 //! final state, after all faults have ended and the cluster has had time to recover. [`jobs`] has
 //! the invariants of jobs and schedules, [`stacks`] those of stacks, and [`secrets`] those of
 //! secrets and configs. [`plans`] and [`placement`] check each plan of the orchestrator and of the
-//! scheduler before it is proposed. [`data`] follows the rows of databases on the simulated disks.
+//! scheduler before it is proposed. [`data`] follows the rows of databases on the simulated disks, and
+//! [`restores`] what restores and recoveries do to them.
 
 mod checker;
 mod consistency;
@@ -23,6 +24,7 @@ mod nodes;
 mod peers;
 mod placement;
 mod plans;
+mod restores;
 mod rollouts;
 mod secrets;
 mod stacks;
@@ -44,6 +46,7 @@ pub(crate) use data::DataChecker;
 pub(crate) use peers::{invariant_node_has_the_peers_that_it_needs, needed_peers};
 pub(crate) use placement::check_schedule;
 pub(crate) use plans::{check_plan, invariant_autoscaler_scales_down_only_after_the_quiet_period};
+pub(crate) use restores::invariant_restore_never_installs_beside_a_writer;
 pub(crate) use secrets::{
     invariant_files_reach_only_the_node_of_a_living_task, invariant_new_version_rolls_the_services_that_ask_for_it,
     invariant_task_gets_the_version_that_its_spec_names,

@@ -12,6 +12,7 @@ use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::{DataKind, NodeData, ServiceId, VolumeMoveId};
 use skep_proto::pb;
 
+use super::super::backups::StagedRestore;
 use super::super::rng::SimRng;
 use super::is_database;
 
@@ -93,6 +94,8 @@ pub(crate) struct DataDisk {
     /// The id and the generation of each old copy whose move has an unknown result.
     pub(super) undecided: Vec<(DataId, u32)>,
     pub(crate) watched_paths: Vec<String>,
+    /// The copies of each restore, by the id of its job.
+    pub(crate) restores: BTreeMap<String, StagedRestore>,
 }
 
 impl DataDisk {

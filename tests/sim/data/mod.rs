@@ -14,5 +14,5 @@ mod operator;
 mod restore;
 
 pub(crate) use disk::{CopyState, DataCopy, DataDisk, TaskData};
-pub(crate) use operator::{DataRequest, SEEN_LABEL, changes, is_database, random_request};
+pub(crate) use operator::{DataRequest, SEEN_LABEL, changes, database, is_database, random_request};
 pub(crate) use restore::Backup;

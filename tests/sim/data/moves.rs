@@ -9,6 +9,7 @@ use skep_proto::pb;
 use super::super::queue::{ProposalOwner, Side, SimEvent};
 use super::super::simulation::Simulation;
 use super::super::time::{MS, Micros};
+use super::super::workload::Workload;
 use super::{CopyState, DataCopy, DataDisk};
 
 /// Time between two rounds of the periodic work.
@@ -38,6 +39,9 @@ impl Simulation {
             }
         }
         (0..self.managers.len()).for_each(|manager| self.advance_moves(manager));
+        if self.user.workload == Workload::Recovery {
+            self.tick_backups();
+        }
     }
 
     fn advance_moves(&mut self, manager: usize) {
@@ -55,7 +59,7 @@ impl Simulation {
     }
 
     /// Returns the manager that can send orders to an agent now, and its store.
-    fn sender_of_orders(&self, agent: usize) -> Option<(usize, Store)> {
+    pub(crate) fn sender_of_orders(&self, agent: usize) -> Option<(usize, Store)> {
         let conn = self.agents[agent].daemon.as_ref()?.conn?;
         let manager = &self.managers[self.ctx.net.conn(conn)?.manager];
         let is_cut = [Side::Agent, Side::Manager].iter().any(|side| self.ctx.net.cut_until(conn, *side) > self.ctx.now);

@@ -55,7 +55,8 @@ pub(crate) fn is_database(task: &TaskSpec) -> bool {
     task.container.mounts.iter().any(|mount| mount.target == ROWS)
 }
 
-fn database(name: &str, source: &str, replicas: u32) -> ServiceSpec {
+/// Returns the spec of a service whose tasks write rows to this source.
+pub(crate) fn database(name: &str, source: &str, replicas: u32) -> ServiceSpec {
     let mut spec = plain_spec(name, replicas);
     let bind = MountKind::Bind(BindOptions { create_source: true, ..BindOptions::default() });
     let kind = if is_path(source) { bind } else { MountKind::default() };

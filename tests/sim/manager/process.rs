@@ -283,8 +283,13 @@ impl SimManager {
             ProposalOwner::Membership => self.handle_membership_result(ctx, &result),
             ProposalOwner::FeatureLevel => self.handle_level_result(ctx, &result),
             ProposalOwner::Admission(conn) => self.handle_admission(ctx, conn, &result),
-            // The autoscaler and the moves retry a failed change in their next round.
+            ProposalOwner::Backups => {
+                let term = self.daemon.as_mut().and_then(|daemon| daemon.term.as_mut());
+                term.into_iter().for_each(|term| term.backups.is_proposing = false);
+            }
+            // The autoscaler, the moves and the nodes retry a failed change in their next round.
             ProposalOwner::Autoscaler
+            | ProposalOwner::BackupCall
             | ProposalOwner::VolumeMoves
             | ProposalOwner::UserChange(_)
             | ProposalOwner::UserRead(_)

@@ -11,6 +11,7 @@ use skep_manager::store::{Store, Subscription, TaskPlacement};
 use skep_manager::{allocator, dispatcher, orchestrator, scheduler};
 use skep_proto::model::{Mode, Moment, NodeId, ServiceId};
 
+use super::super::backups::BackupLoop;
 use super::super::context::SimContext;
 use super::super::queue::{ConnId, LeaderLoop, SimEvent};
 use super::super::time::{MS, Micros, SECOND};
@@ -90,6 +91,7 @@ pub(crate) struct Term {
     /// it.
     pub(super) replicas_seen: BTreeMap<ServiceId, (Mode, Micros)>,
     pub(super) stacks: StackLoopState,
+    pub(crate) backups: BackupLoop,
     pub(super) dispatcher: DispatcherState,
     /// Whether the membership loop is currently changing the Raft group.
     pub(super) has_open_step: bool,
@@ -137,6 +139,7 @@ impl Term {
             autoscaler: Default::default(),
             replicas_seen: BTreeMap::new(),
             stacks: StackLoopState::default(),
+            backups: BackupLoop::default(),
             has_open_step: false,
             has_open_raise: false,
             due: BTreeMap::new(),

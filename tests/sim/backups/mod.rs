@@ -1,0 +1,28 @@
+//! Snapshots, restores, and the recoveries that the leader begins by itself.
+//!
+//! - **Real code:** the schedule, the phases of jobs, the plans of restores, and the watch over lost nodes.
+//! - **Simulated:** the target and the part of the nodes ([`node`]). A snapshot is a copy of the rows.
+//!
+//! [`leader`] runs the loop. The [`operator`] has one stack that asks for recoveries, and loses its machines.
+//! `check/restores.rs` has the invariants.
+
+mod leader;
+mod node;
+mod operator;
+
+pub(crate) use leader::BackupLoop;
+pub(crate) use node::{SimTarget, StagedRestore};
+pub(crate) use operator::initial_changes;
+
+use super::simulation::Simulation;
+
+impl Simulation {
+    /// Runs one round of the periodic work on backups.
+    pub(crate) fn tick_backups(&mut self) {
+        (0..self.managers.len()).for_each(|manager| self.lead_backups(manager));
+        (0..self.agents.len()).for_each(|agent| self.work_on_backups(agent));
+        if !self.ctx.faults.is_off {
+            self.operate_backups();
+        }
+    }
+}
