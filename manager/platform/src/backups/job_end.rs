@@ -7,7 +7,7 @@ use skep_proto::model::backup_policy::split_command;
 use skep_proto::model::{Node, NodeId, NodeState};
 use skep_proto::pb::{self, BackupFailure, BackupJobKind as Kind, BackupJobPhase as Phase};
 
-use super::unattended;
+use super::{rebind, unattended};
 use skep_manager_state::store::State;
 use skep_manager_swarm::requests::Handover;
 
@@ -76,6 +76,8 @@ impl JobEnd {
             Some(Self::LostNodeReturned { node: returned.description.hostname.clone() })
         } else if unattended::is_withdrawn(state, job) {
             Some(Self::LostNodeWithdrawn)
+        } else if let Some(end) = rebind::failure_of_partner(state, job) {
+            Some(end)
         } else if job.kind() == Kind::Snapshot && job.volumes.iter().any(|it| has_other_data(state, it)) {
             Some(Self::VolumeRestored)
         } else if job.volumes.iter().any(|it| has_old_command(state, it)) {

@@ -1,6 +1,6 @@
 //! Decides when volumes get snapshots, and restores them. The nodes move the bytes.
 //!
-//! - **Owns** the targets, one record for each copy of data, and the jobs (`store/backup_table.rs`).
+//! - **Owns** the targets, one record for each copy of data, and the jobs (`state/src/store/backup_table.rs`).
 //! - **Input.** The claims of slots say which data exists, and the labels of services have the policies.
 //! - **Default.** The leader adds the target `nodes` by itself (`automatic.rs`).
 //! - **One writer.** An active job is the lease on its repositories, and its node asks the leader before
@@ -9,7 +9,7 @@
 //!   snapshots of its predecessor.
 //! - **A restore** writes a second copy, stops the users, installs the copy, and rebinds their slots in
 //!   one transaction. The copy has a new identity, so no slot returns to the replaced data. From the
-//!   installation on, it only goes forward, like a move (`requests/handover.rs`).
+//!   installation on, it only goes forward, like a move (`swarm/src/requests/handover.rs`).
 //! - **A lost node.** `recovery.rs` plans the restores of all its data. A copy that its services give up while
 //!   its node is down gets a record of its own, and a snapshot if the node returns (`lost_copies.rs`).
 //!   `unattended.rs` decides whether the leader may begin a recovery without a user, and `recovery_watch.rs` when.

@@ -76,10 +76,14 @@ pub(super) fn stopping(state: &State, job: &pb::BackupJob) -> pb::BackupJob {
 /// Returns the changes of the next step that does not depend on a report of the job's node.
 pub(super) fn advance(state: &State, job: &pb::BackupJob, now: Moment) -> Vec<Change> {
     match job.phase() {
-        Phase::Stopping => match JobEnd::of_move(state, job).or_else(|| failure_of_partner(state, job)) {
+        Phase::Stopping => match JobEnd::of_move(state, job) {
             Some(end) => ended(state, end.applied_to(job), now),
             None if partners(state, job).any(|it| it.phase() < Phase::Stopping) => Vec::new(),
-            None => stop_users(state, job, now),
+            None => match ready_to_install(state, job, now) {
+                ControlFlow::Break(changes) => changes,
+                ControlFlow::Continue(next) if job.attempt().is_none() => put(next),
+                ControlFlow::Continue(_) => install_together(state, job, now).unwrap_or_default(),
+            },
         },
         Phase::Binding => commit(state, job, now).unwrap_or_default(),
         _ => Vec::new(),
@@ -91,7 +95,21 @@ fn partners<'a>(state: &'a State, job: &'a pb::BackupJob) -> impl Iterator<Item 
     state.backup_jobs().filter(|it| job.attempt().is_some() && it.attempt() == job.attempt())
 }
 
-fn failure_of_partner(state: &State, job: &pb::BackupJob) -> Option<JobEnd> {
+/// Returns the changes that let all jobs of an attempt install, once each is ready. They form one transaction, so
+/// that no cancellation and no outage ends a job after its partner has begun. The first job speaks for all.
+fn install_together(state: &State, job: &pb::BackupJob, now: Moment) -> Option<Vec<Change>> {
+    let waiting = Vec::from_iter(partners(state, job).filter(|it| it.phase() == Phase::Stopping));
+    let is_first = waiting.first()?.id == job.id;
+    let must_end =
+        |it: &&pb::BackupJob| JobEnd::of(state, it, &BTreeSet::new()).or(JobEnd::of_move(state, it)).is_some();
+    if !is_first || waiting.iter().any(must_end) {
+        return None;
+    }
+    let ready: Option<Vec<_>> = waiting.iter().map(|it| ready_to_install(state, it, now).continue_value()).collect();
+    Some(ready?.into_iter().flat_map(put).collect())
+}
+
+pub(super) fn failure_of_partner(state: &State, job: &pb::BackupJob) -> Option<JobEnd> {
     partners(state, job).find(|it| it.phase() == Phase::Failed).map(JobEnd::inherited_from)
 }
 
@@ -126,8 +144,9 @@ pub(super) fn is_absent_from(state: &State, node: NodeId, (service, slot): (Serv
     live().next().is_some() && !live().any(|task| task.node == Some(node) && task.holds_resources())
 }
 
+/// Continues with the job in its next phase, or breaks with the changes that stop its users and save their data.
 /// Also stops the tasks on a lost node, which would otherwise keep their slots when it returns.
-fn stop_users(state: &State, job: &pb::BackupJob, now: Moment) -> Vec<Change> {
+fn ready_to_install(state: &State, job: &pb::BackupJob, now: Moment) -> ControlFlow<Vec<Change>, pb::BackupJob> {
     let nodes = job.volumes.iter().flat_map(|it| &it.former_nodes).chain([&job.node]);
     let nodes: BTreeSet<NodeId> = nodes.filter_map(|id| NodeId::from_bytes(id).ok()).collect();
     let tasks = nodes.into_iter().flat_map(|node| state.tasks_on(node));
@@ -138,14 +157,10 @@ fn stop_users(state: &State, job: &pb::BackupJob, now: Moment) -> Vec<Change> {
         |it: &&Task| it.node.and_then(|id| state.node(id)).is_none_or(|it| it.status.state == NodeState::Down);
     let have_stopped = users.iter().all(|it| is_lost(it) && !it.desired.is_live());
     if !have_stopped || state.away_node(job.node_id()).is_some() {
-        return stops;
+        return ControlFlow::Break(stops);
     }
-    match safety::before_restore(state, job, now) {
-        ControlFlow::Break(changes) => changes,
-        ControlFlow::Continue(notices) => {
-            put(pb::BackupJob { notices: [job.notices.clone(), notices].concat(), ..job.in_phase(Phase::Installing) })
-        }
-    }
+    let notices = [job.notices.clone(), safety::before_restore(state, job, now)?].concat();
+    ControlFlow::Continue(pb::BackupJob { notices, ..job.in_phase(Phase::Installing) })
 }
 
 /// Returns the changes that make the restored copies the current ones, once their node has reported them.

@@ -1,6 +1,6 @@
 //! Decides whether the leader recovers a stack from a lost node by itself. The stack asks for it with a label.
 //!
-//! 1. The old writers have certainly stopped. `dispatcher/fence.rs` proves this, and counts anew under each leader.
+//! 1. The old writers have certainly stopped. `swarm/src/dispatcher/fence.rs` proves this, and counts anew under each leader.
 //! 2. No snapshot was overdue when the node went down. [`refusal`] checks this again on those that the targets have.
 //! 3. All restores of the stack install, or none (`rebind.rs`). None accepts a damaged snapshot (`damage.rs`).
 //! 4. Only a cache, and a volume whose backup is off, start empty.
@@ -128,7 +128,10 @@ impl<'a> LostStack<'a> {
     /// Returns the restores of this data during this outage, including those of a user.
     pub(super) fn jobs(&self, state: &'a State) -> impl Iterator<Item = &'a pb::BackupJob> {
         let is_own = move |it: &pb::BackupJobVolume| self.claims.iter().any(|claim| claim.source == it.source);
-        let is_current = move |job: &pb::BackupJob| !job.has_ended() || job.started_at >= self.node.status.since.0;
+        // The clocks of two leaders may differ, so the mark of a recovery counts beside its time.
+        let is_current = move |job: &pb::BackupJob| {
+            !job.has_ended() || concerns(job, self.node) || job.started_at >= self.node.status.since.0
+        };
         let restores = state.backup_jobs().filter(|job| job.kind() == pb::BackupJobKind::Restore);
         restores.filter(move |job| is_current(job) && job.volumes.iter().any(is_own))
     }

@@ -271,3 +271,8 @@ fn veto_outlasts_the_leader() {
 fn damaged_snapshot_ends_the_recovery_of_the_whole_stack() {
     play("damaged");
 }
+
+#[test]
+fn volumes_of_a_recovery_install_together() {
+    play("together");
+}

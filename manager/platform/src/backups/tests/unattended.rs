@@ -202,10 +202,8 @@ fn cancelled_recovery_does_not_start_again_during_its_outage() {
     shop.start(|_| {}).unwrap();
     let name = shop.restores()[0].volumes[0].backup.clone();
     shop.world.apply(cancellation(&shop.world.state, &[name], shop.world.now).unwrap());
-    let other = shop.restores().into_iter().find(|it| !it.has_ended()).unwrap();
-    finish(&mut shop.world, other);
     for _ in 0..2 {
-        shop.restores();
+        assert!(shop.restores().iter().all(|it| it.has_ended()));
         assert_eq!(shop.decide(), Some(Decision::Held(Hold::Cancelled)));
         shop.world.wait(100 * HOUR);
     }
