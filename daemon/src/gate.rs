@@ -123,7 +123,7 @@ impl Gate {
     }
 
     pub(crate) fn tokens(&self) -> Result<ApiTokens, Status> {
-        Ok(ApiTokens::of(&self.manager()?))
+        Ok(ApiTokens::new(self.manager()?.store().view()))
     }
 
     /// Checks a token with the state of this manager, unless that state may be out of date.

@@ -138,14 +138,10 @@ fn imports(folder: &str, others: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
     for path in rust_files(&root().join(folder)) {
         for (number, line) in code_lines(&product_code(&path)) {
-            let words: Vec<&str> = line.split(|it: char| !it.is_alphanumeric() && it != '_').collect();
-            let mut words = words.into_iter().filter(|word| !word.is_empty()).peekable();
-            while let Some(word) = words.next() {
-                let is_root = word == "crate" || word.starts_with("skep_manager_");
-                if let Some(used) = words.peek().filter(|used| is_root && others.contains(used)) {
-                    found.push(format!("{}:{number}: {folder} must not use {used}", path.display()));
-                }
-            }
+            let roots = ["crate", "skep_manager_state", "skep_manager_swarm", "skep_manager_platform"];
+            let paths = roots.into_iter().flat_map(|root| line.split(&format!("{root}::")).skip(1).collect::<Vec<_>>());
+            let used = paths.filter_map(|path| path.split([':', ';']).next()).filter(|it| others.contains(it));
+            found.extend(used.map(|used| format!("{}:{number}: {folder} must not use {used}", path.display())));
         }
     }
     found
@@ -163,7 +159,9 @@ fn manager_components_do_not_depend_on_each_other() {
         let others: Vec<&str> = below.chain(["raft", "certificates"]).chain(LAYERS[place + 1..].to_vec()).collect();
         problems.extend(imports(&format!("manager/platform/src/{layer}"), &others));
     }
-    problems.extend(imports("manager/platform/src/certificates", &[&SWARM[..], &LAYERS, &["raft"]].concat()));
+    // An order asks the edges whether they serve its challenge.
+    let others = Vec::from_iter(SWARM.into_iter().chain(LAYERS).chain(["raft"]).filter(|it| *it != "routes"));
+    problems.extend(imports("manager/platform/src/certificates", &others));
     let loops: Vec<&str> = SWARM.into_iter().filter(|it| *it != "requests").chain(["raft", "certificates"]).collect();
     problems.extend(imports("manager/src/api", &loops));
     report(&problems);

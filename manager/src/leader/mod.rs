@@ -1,7 +1,7 @@
 //! Starts and stops the loops that run only on the leader.
 //!
 //! - **Owns** these loops: dispatcher, membership, allocator, scheduler, orchestrator, stacks,
-//!   autoscaler and the rotation of the root certificate.
+//!   autoscaler, routes, certificates, backups, moves of volumes, and the rotation of the root certificate.
 //!   Only this module and [`crate::run`] import all components.
 //! - **Input and output.** This module watches whether this manager is the leader, and runs the
 //!   loops during that time.

@@ -9,7 +9,7 @@
 //!   same while any manager still runs the old version. During that time, the upgraded managers
 //!   write only log entries that the old version understands. So an operator can still downgrade.
 //! - Once every manager and every connected node supports the next level, the leader raises the level with a log entry (see
-//!   [`skep_manager_swarm::membership`]). All later entries may use the new features.
+//!   `manager/swarm/src/membership`). All later entries may use the new features.
 //! - A manager refuses to start if its version does not support the cluster's level. A running
 //!   manager stops if the next log entry sets an unsupported level or contains an unknown kind of
 //!   change. It does not apply that entry.

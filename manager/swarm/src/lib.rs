@@ -1,4 +1,5 @@
-//! The orchestrator: it turns services into tasks on nodes. It runs without stacks, routes, backups and git.
+//! The orchestrator: it turns services into tasks on nodes. It builds and runs without the code for stacks, routes,
+//! backups and git. It reads their stored records only where these bind a task.
 //!
 //! Each loop of the leader waits for a change, reads the state and proposes transactions:
 //! - [`orchestrator`] creates and removes tasks.
@@ -12,7 +13,7 @@
 //! secrets of their tasks, and connects users with tasks.
 //!
 //! These components do not import each other. They share the rules in [`data`], [`fit`], [`balance`], [`siblings`],
-//! [`updates`] and [`waits`]. Most of those are methods of the state, in traits that a user must import. `apply` cannot
+//! [`spare_images`], [`updates`] and [`waits`]. Most of those are methods of the state, in traits that a user must import. `apply` cannot
 //! call them, so a mend there needs no feature level. [`platform`] has all questions to the crate above.
 
 // The shared fixtures name this crate as the others do.
@@ -34,6 +35,7 @@ pub mod platform;
 pub mod requests;
 pub mod scheduler;
 pub mod siblings;
+pub mod spare_images;
 mod status;
 pub mod updates;
 pub mod waits;
@@ -45,4 +47,4 @@ mod fixture;
 #[path = "../../fixture/claims.rs"]
 mod fixture_claims;
 #[cfg(test)]
-mod recorded;
+mod tests;

@@ -1,6 +1,6 @@
 //! The questions that the orchestrator, the scheduler and the dispatcher ask the platform above them.
 //!
-//! Stacks, routes and backups answer them in the crate `skep-platform`. The defaults are a swarm without all that.
+//! Stacks, routes and backups answer them in the crate `skep-manager-platform`. The defaults are a swarm without all that.
 
 use std::fmt::Debug;
 use std::ops::Deref;

@@ -8,7 +8,7 @@
 //! - **Why check transactions, and not requests?** Many requests lead to a new spec: updates,
 //!   rollbacks, deploys, new versions of secrets. All of them end as the same few changes.
 //! - **No handler can skip the check.** The guard puts a reviewer into each request that has a rule,
-//!   and a handler needs it to propose (`store/run/review.rs`). A call without one is refused.
+//!   and a handler needs it to propose (`state/src/store/run/review.rs`). A call without one is refused.
 //! - **Invariant.** A change and its audit record are one transaction. The record of an order to a
 //!   node is stored before the order is sent.
 //! - **Leader change.** Other records and the uses of tokens wait in memory for a common write

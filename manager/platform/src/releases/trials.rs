@@ -1,7 +1,7 @@
 //! The releases that requests can judge, and what the findings on them mean for updates and deploys.
 //!
 //! The findings exist only in the leader's memory, and a new leader judges again by the stored baseline
-//! (`store/releases.rs`). A failed release is stored as the failure of an update or of a stack's revision.
+//! (`state/src/store/releases.rs`). A failed release is stored as the failure of an update or of a stack's revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! Tells the edge of each node which tasks answer for which host, and reports on the routes.
 //!
 //! - **Owns** the route table, which exists only in the leader's memory. The routes themselves are in
-//!   the specs of services, and the store decides who may have a host (`store/rule/route.rs`).
+//!   the specs of services, and the store decides who may have a host (`state/src/store/rule/route.rs`).
 //! - **Input and output.** [`run`] computes one table from the state. The stream of each node sends the
 //!   difference to the table that it has sent last. Nodes report which table is in force, and their faults.
 //! - **Invariants.** An update is applied as a whole, so a route never lacks its secret. Only nodes that

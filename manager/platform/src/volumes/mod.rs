@@ -7,7 +7,7 @@
 //!   copy.
 //! - **Invariants.** The source has the current copy until the commit, and the target after it. The
 //!   commit is one change, which also rebinds the slots and corrects the inventories of both nodes
-//!   (`store/rule/volume_move.rs`). A move never fails after its commit. All volumes of a user move
+//!   (`state/src/store/rule/volume_move.rs`). A move never fails after its commit. All volumes of a user move
 //!   together.
 //! - **Restores** take the same steps, so they share the handover in `requests`.
 //! - **Crash and leader change.** Every step follows from the stored state, and the nodes repeat their

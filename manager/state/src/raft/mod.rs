@@ -23,7 +23,7 @@
 //! the member has applied all entries of earlier terms.
 //!
 //! Members are added and removed one at a time, through [`crate::sys::Consensus`]. The module
-//! [`skep_manager_swarm::membership`] decides which managers are members.
+//! `manager/swarm/src/membership` decides which managers are members.
 //!
 //! # Order of work
 //! For each output of the state machine, the Raft thread does these steps in this order: send the

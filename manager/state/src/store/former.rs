@@ -1,4 +1,4 @@
-//! The services that users have removed from their stacks since the last deploy. See `data/replacement.rs`.
+//! The services that users have removed from their stacks since the last deploy. See `swarm/src/data/replacement.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

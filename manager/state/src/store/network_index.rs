@@ -24,7 +24,7 @@ use super::index::{count_down, set};
 use super::journal::Journal;
 use super::network_entry::NetworkEntry;
 
-/// Up to this number of nodes, each node gets more peers than it needs. See `dispatcher/peers.rs`.
+/// Up to this number of nodes, each node gets more peers than it needs. See `swarm/src/dispatcher/peers.rs`.
 pub const SMALL_SWARM_MAX: usize = 64;
 
 /// A service, task or container that uses an overlay network.

@@ -8,8 +8,8 @@ use skep_proto::pb;
 
 use super::AccessError;
 use super::rules::OwnTask;
-use crate::access::SpareImages;
-use crate::access::spare_images::uses_digest;
+use crate::spare_images::SpareImages;
+use crate::spare_images::uses_digest;
 use skep_manager_state::limits::{
     IMAGE_COPIES_MAX, IMAGE_COPIES_PER_NODE_MAX, IMAGE_REQUEST_PRICE, IMAGE_SEARCH_MAX, IMAGE_SOURCES_MAX,
 };

@@ -32,9 +32,7 @@ pub(crate) mod one_off;
 pub mod rules;
 pub mod secret_import;
 pub mod service;
-pub mod spare_images;
 
 pub use error::AccessError;
 pub use service::AccessService;
 pub use service::TaskAccessService;
-pub use spare_images::SpareImages;

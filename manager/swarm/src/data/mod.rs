@@ -17,7 +17,7 @@
 //! - **Input.** Each node reports the identity of its volumes, and of the host paths that services
 //!   mount ([`skep_proto::model::NodeData`]). The leader derives from the reports which data each slot has
 //!   used (`record.rs`, `uses.rs`). `apply` only stores these claims, so a mend here needs no new feature level.
-//!   The rules of earlier levels are in `store/migrate`.
+//!   The rules of earlier levels are in `state/src/store/migrate`.
 //! - **Crash and leader change.** The claims follow from the stored state, so a new leader makes the
 //!   missing ones.
 //! - **Hostnames.** A claim also carries the hostname of its slot to other nodes (`hostnames.rs`).

@@ -29,7 +29,7 @@
 //!   unanswered heartbeats. Otherwise all agents of a large cluster would reconnect at once
 //!   whenever the leader is busy for a second.
 //! - **Many agents.** Sessions compute their updates in turn, so that a change for all nodes does not
-//!   delay their heartbeats (`store/run/turns.rs`).
+//!   delay their heartbeats (`state/src/store/run/turns.rs`).
 //! - **Slow agents.** A session computes new differences only after it has sent the previous ones.
 //!   So a slow agent gets fewer and larger messages, and no queue grows. If the Raft log is slow,
 //!   sessions stop reading from their nodes (backpressure). These nodes do not count as silent

@@ -1,7 +1,7 @@
 //! Decides which other nodes (peers) and ingress ports a node gets.
 //!
 //! Two nodes exchange traffic if they share an overlay network, or if one of them is a host
-//! (`store/hosts.rs`): any node may pass it the clients of an ingress port or a route. Only such nodes
+//! (`state/src/store/hosts.rs`): any node may pass it the clients of an ingress port or a route. Only such nodes
 //! know each other, so a node that joins is no news for most others. The relation must be symmetric,
 //! because a node blocks the forged packets of its containers only towards known peers.
 //!

@@ -3,10 +3,10 @@
 //! All files are pure. They read the state, and return changes, errors or reports.
 //!
 //! Files: [`lookup`] finds objects by name, and [`error`] has the errors of requests. [`data`],
-//! [`network`], [`routes`], [`rollout`] and [`single_writer`] check changes of services, and
+//! [`network`], [`confine`], [`rollout`] and [`single_writer`] check changes of services, and
 //! `node_removal` checks the removal of a node.
 //! [`service_progress`] and `handover_verdict` report how far a change has come. `handover` and
-//! `room` serve moves and restores. `login`, `owner` and `steps` serve stacks.
+//! `room` serve moves and restores. `login` and `owner` serve stacks.
 
 pub mod confine;
 pub mod data;

@@ -1,6 +1,6 @@
 //! Checks that the released rules for data, routes, certificates and backups never change.
 //!
-//! The random changes of [`super::recorded_log`] rarely lead to a task that runs on its data. In these logs,
+//! The random changes of [`super::log`] rarely lead to a task that runs on its data. In these logs,
 //! three machines report their disks, while users rename, remove and move what runs there. Each log begins one level
 //! below its own. Its digest covers the claims after each entry, because later entries overwrite most of them.
 //!
@@ -404,7 +404,7 @@ fn record(seed: Seed) -> Vec<u8> {
 }
 
 fn path(level: u32) -> String {
-    format!("{}/src/recorded/level-{level}-claims.log", env!("CARGO_MANIFEST_DIR"))
+    format!("{}/src/tests/level-{level}-claims.log", env!("CARGO_MANIFEST_DIR"))
 }
 
 pub(super) fn log(level: u32) -> Vec<u8> {

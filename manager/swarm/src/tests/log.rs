@@ -247,7 +247,7 @@ fn record(level: FeatureLevel) -> Vec<u8> {
 fn recorded_raft_logs_still_produce_the_same_state() {
     if let Ok(level) = std::env::var("SKEP_RECORD_LOG") {
         let log = record(FeatureLevel(level.parse().unwrap()));
-        let path = format!("{}/src/recorded/level-{level}.log", env!("CARGO_MANIFEST_DIR"));
+        let path = format!("{}/src/tests/level-{level}.log", env!("CARGO_MANIFEST_DIR"));
         std::fs::write(&path, &log).unwrap();
         panic!("recorded {path}; its digest is {}", replay(&log));
     }

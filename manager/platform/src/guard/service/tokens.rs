@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_manager_swarm::forward::LocalCalls;
 use skep_proto::model::{ApiToken, ApiTokenId, BearerToken};
 use tonic::Status;
 
@@ -20,10 +19,10 @@ const RECHECK_PERIOD: Duration = Duration::from_millis(200);
 pub struct ApiTokens(StoreView);
 
 impl ApiTokens {
-    /// Returns the tokens of the manager that answers these calls.
+    /// Returns the tokens in the store of a manager.
     #[must_use]
-    pub fn of<S>(api: &LocalCalls<S>) -> Self {
-        Self(api.store().view())
+    pub fn new(store: StoreView) -> Self {
+        Self(store)
     }
 
     /// Returns the stored form of a valid token.

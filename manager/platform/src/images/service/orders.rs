@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use skep_manager_swarm::access::SpareImages;
+use skep_manager_swarm::spare_images::SpareImages;
 use skep_proto::model::{Moment, NodeId, TaskId};
 use skep_proto::pb;
 use skep_proto::pb::image_agent_server::ImageAgent;

@@ -9,7 +9,7 @@
 //! - **The rise to level 8** turns these records into claims (`conversion.rs`).
 //! - **Causes.** Up to 0.5.0, only a sentence told why a job, a node or a task had ended (`causes.rs`).
 //!
-//! A manager writes a snapshot after each rise, so it replays an old log only once. `store/tests/recorded_log.rs`
+//! A manager writes a snapshot after each rise, so it replays an old log only once. `manager/swarm/src/tests/log.rs`
 //! checks that each level still gives the same state.
 
 pub(super) mod causes;

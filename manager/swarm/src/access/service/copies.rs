@@ -11,10 +11,10 @@ use tonic::{Response, Status};
 
 use super::{AccessService, Parts, Replies, relayed, to_node};
 use crate::access::AccessError;
-use crate::access::SpareImages;
 use crate::access::images::{CopyLimits, permit, permit_spare, sources};
 use crate::access::one_off::next_task;
-use crate::access::spare_images::uses_digest;
+use crate::spare_images::SpareImages;
+use crate::spare_images::uses_digest;
 use skep_manager_state::limits::{IMAGE_COPY_TIME_MAX, TUNNEL_ACCEPT_TIME_MAX};
 use skep_manager_state::sys;
 
