@@ -2,13 +2,13 @@
 //! leader. The leader uses a read barrier to confirm that it is still the leader. Then it writes
 //! the change to the Raft log, and answers. The real modules `forward` and `api` do the same.
 
-use skep_manager::store::{Change, ProposeError, Transaction};
+use skep_manager::store::{Change, ProposeError, State, Transaction};
 use skep_proto::model::NodeRole;
 
 use super::check;
 use super::data::DataRequest;
 use super::queue::{ProposalOwner, ProposalResult, SimEvent};
-use super::requests::{self, ApiAnswer, SimRequest};
+use super::requests::{self, ApiAnswer, SimRequest, SpecEdit};
 use super::simulation::Simulation;
 use super::time::{MS, Micros};
 use super::workload::Workload;
@@ -96,9 +96,20 @@ impl Simulation {
                 let changes = requests::changes(&mut self.ctx, &request, (&store.read(), &group), now);
                 if let (SimRequest::Data(DataRequest::Rebind(_)), Ok(changes)) = (&request, &changes) {
                     self.checker.data.record_choice(&store.read(), changes);
+                    self.note_restart(number, &store.read(), changes);
                 }
                 self.propose_changes(manager, number, changes);
             }
+        }
+    }
+
+    /// The choice of another copy restarts a service that runs. In the history, that call is a forced update.
+    fn note_restart(&mut self, number: u64, state: &State, changes: &[Change]) {
+        let Some(Change::UpdateService { service, .. }) = changes.last() else { return };
+        if requests::services(state).any(|it| it.id == *service)
+            && let Some(call) = self.user.calls.get_mut(&number)
+        {
+            call.request = SimRequest::Edit(*service, SpecEdit::ForceUpdate);
         }
     }
 
