@@ -282,11 +282,24 @@ impl State {
             return next;
         }
         next.abandoned_turn = self.due_turn(claim);
+        if let Some(chosen) = self.choice_of_only_replica(claim).filter(|it| it.slot != claim.slot) {
+            next.since = claim.since.max(chosen.since + 1);
+        }
         let is_newly_abandoned = next.is_abandoned() && !claim.is_abandoned();
         if is_newly_abandoned {
             next.partners = self.partners_at_leaving(claim);
         }
         next
+    }
+
+    /// Returns the claim on the same source that a user or a restore has given to the only replica of a service.
+    /// The oldest copy goes to the next service with this data, so the copies of former replicas must rank behind it.
+    fn choice_of_only_replica(&self, claim: &DataClaim) -> Option<&DataClaim> {
+        let service = self.service_by_name(&claim.service).filter(|it| it.spec.mode.is_single())?;
+        let mut slots = self.tasks_of(service.id).filter(|task| task.is_live()).map(|task| task.slot);
+        let slot = slots.next().filter(|first| slots.all(|other| other == *first))?;
+        let own = self.claims().get(&claim.source, slot, &claim.service)?;
+        (own.replaces.is_some() && own.is_filled()).then_some(own)
     }
 
     /// Returns the partners of a claim that its slot leaves.

@@ -52,6 +52,11 @@ fn replicas_keep_their_copies() {
 }
 
 #[test]
+fn copy_of_a_former_replica_does_not_outrank_a_choice() {
+    check("former_replica");
+}
+
+#[test]
 fn restored_managers_respect_a_later_choice() {
     check("restored_managers");
 }
