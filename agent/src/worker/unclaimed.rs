@@ -14,27 +14,41 @@ use skep_proto::model::TaskId;
 use super::{Worker, WorkerEffect};
 use crate::task::{TaskEffect, TaskInput};
 
+/// After this many failed removals, the container stays until the next start of the daemon.
+const FAILURES_MAX: u32 = 8;
+
 /// Containers that were found at startup but are not in the task list, by task id. A new task with
-/// the same id must wait until the old container is removed. The map value is the step that this
-/// new task has postponed, if any.
-pub(super) type Unclaimed = BTreeMap<TaskId, Option<TaskEffect>>;
+/// the same id must wait until the old container is removed.
+pub(super) type Unclaimed = BTreeMap<TaskId, UnclaimedRemoval>;
+
+/// The progress of the removal of one unclaimed container.
+#[derive(Debug, Default)]
+pub(super) struct UnclaimedRemoval {
+    failures: u32,
+    /// The step that a new task with the same id has postponed.
+    waiting: Option<TaskEffect>,
+}
 
 impl Worker {
     /// Begins to stop an unclaimed container. When the container has stopped, the worker removes
     /// it.
     pub(super) fn remove_unclaimed(&mut self, id: TaskId) -> WorkerEffect {
-        self.unclaimed.insert(id, None);
+        self.unclaimed.insert(id, UnclaimedRemoval::default());
         WorkerEffect::Stop(id, Duration::ZERO)
     }
 
     /// Handles the result of stopping or removing an unclaimed container. Returns `None` for any
     /// other input, which the caller must pass to the task with this id.
     pub(super) fn unclaimed_step(&mut self, id: TaskId, input: &TaskInput) -> Option<Vec<WorkerEffect>> {
-        self.unclaimed.get(&id)?;
+        let removal = self.unclaimed.get_mut(&id)?;
         match input {
             TaskInput::Stopped(_) => Some(vec![WorkerEffect::Remove(id)]),
+            TaskInput::Removed(Err(_)) if removal.failures + 1 < FAILURES_MAX => {
+                removal.failures += 1;
+                Some(vec![WorkerEffect::Stop(id, Duration::ZERO)])
+            }
             TaskInput::Removed(_) => {
-                let waiting = self.unclaimed.remove(&id).flatten();
+                let waiting = self.unclaimed.remove(&id).and_then(|removal| removal.waiting);
                 Some(waiting.and_then(|effect| self.translate(id, effect)).into_iter().collect())
             }
             _ => None,
@@ -47,6 +61,27 @@ impl Worker {
     pub(super) fn waits_for_unclaimed(&mut self, id: TaskId, effect: TaskEffect) -> bool {
         let concerns = matches!(effect, TaskEffect::Prepare | TaskEffect::Remove);
         let unclaimed = self.unclaimed.get_mut(&id).filter(|_| concerns);
-        unclaimed.map(|waiting| *waiting = Some(effect)).is_some()
+        unclaimed.map(|removal| removal.waiting = Some(effect)).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_proto::model::{Moment, NodeId};
+
+    use super::*;
+    use crate::order::{Fault, FaultKind};
+
+    #[test]
+    fn failed_removal_of_an_unclaimed_container_is_repeated_up_to_a_limit() {
+        let (mut worker, id) = (Worker::new(NodeId::new(1)), TaskId::new(1));
+        let stop = worker.remove_unclaimed(id);
+        for failure in 1..=FAILURES_MAX {
+            assert_eq!(worker.step(Moment(0), id, TaskInput::Stopped(Ok(None))), [WorkerEffect::Remove(id)]);
+            let fault = Fault { kind: FaultKind::Temporary, reason: "busy".to_owned() };
+            let expected = Vec::from_iter((failure < FAILURES_MAX).then(|| stop.clone()));
+            assert_eq!(worker.step(Moment(0), id, TaskInput::Removed(Err(fault))), expected, "failure {failure}");
+        }
+        assert!(worker.is_empty());
     }
 }
