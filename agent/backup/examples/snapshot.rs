@@ -22,8 +22,12 @@ struct NoWriters;
 
 #[async_trait]
 impl Pause for NoWriters {
-    async fn freeze(&self) -> Result<Duration, RepoError> {
-        Ok(Duration::MAX)
+    fn limit(&self) -> Duration {
+        Duration::MAX
+    }
+
+    async fn freeze(&self, _: Duration) -> Result<(), RepoError> {
+        Ok(())
     }
 
     async fn thaw(&self) -> Result<(), RepoError> {
@@ -43,7 +47,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
             let source = CaptureSource::Directory(std::path::PathBuf::from(argument(3)?).into());
             let work = format!("{target}.work").into();
             let volumes = vec![CaptureVolume { source, repositories: vec![repository], tags: Vec::new(), work }];
-            let request = CaptureRequest { volumes, pause: Some(Arc::new(NoWriters)), hostname: "bench".into() };
+            let request =
+                CaptureRequest { volumes, pause: Some(Arc::new(NoWriters)), trackers: None, hostname: "bench".into() };
             let report = capture(request, &meter).await?;
             report.snapshots[0][0].clone()?;
             println!("{}", report.pause.as_millis());

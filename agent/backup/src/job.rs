@@ -84,6 +84,11 @@ impl Job {
         self.runtime.block_on(self.meter.cancel.run_until_cancelled(future)).ok_or_else(RepoError::cancelled)?
     }
 
+    /// Returns the token that ends the job.
+    pub(crate) fn cancellation(&self) -> CancellationToken {
+        self.meter.cancel.clone()
+    }
+
     /// Fails if the job is cancelled.
     pub(crate) fn check(&self) -> Result<()> {
         if self.meter.cancel.is_cancelled() { Err(RepoError::cancelled()) } else { Ok(()) }

@@ -51,15 +51,26 @@ impl WriterPause {
     }
 }
 
+fn expired(text: String) -> RepoError {
+    RepoError::new(RepoErrorKind::PauseExpired, text)
+}
+
 #[tonic::async_trait]
 impl Pause for WriterPause {
-    async fn freeze(&self) -> RepoResult<Duration> {
+    fn limit(&self) -> Duration {
+        self.limit
+    }
+
+    async fn freeze(&self, limit: Duration) -> RepoResult<()> {
         let since = Instant::now();
         let writers = self.writers();
         let ids: Vec<String> = writers.iter().map(|(id, _)| id.clone()).collect();
-        let hold = self.containers.hold(&ids, self.limit).await.map_err(local)?;
+        let hold = self.containers.hold(&ids, limit).await.map_err(local).map_err(|error| {
+            // A process that waits for its disk cannot be suspended meanwhile.
+            if since.elapsed() < limit { error } else { expired(error.to_string()) }
+        })?;
         *self.held.lock() = Some((hold, writers, since));
-        Ok(self.limit)
+        Ok(())
     }
 
     fn last_fitting(&self) -> Duration {
@@ -71,7 +82,6 @@ impl Pause for WriterPause {
         let Some((hold, before, since)) = held else { return Ok(()) };
         let longest = self.longest().max(since.elapsed().min(self.limit));
         *self.longest.lock() = longest;
-        let expired = |text: String| RepoError::new(RepoErrorKind::PauseExpired, text);
         blocking(move || hold.release().map_err(|error| expired(format!("failed to {error}")))).await?;
         if self.writers().is_subset(&before) {
             return Ok(());

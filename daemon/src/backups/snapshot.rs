@@ -79,7 +79,7 @@ fn absence(wanted: &pb::BackupJobVolume) -> String {
 
 /// Copies a mounted file into a folder while its writers pause, and returns that folder.
 async fn copied_file(file: PathBuf, folder: PathBuf, pause: &WriterPause) -> RepoResult<CaptureSource> {
-    pause.freeze().await?;
+    pause.freeze(pause.limit()).await?;
     let copied = blocking(move || host_path::copy_file(&file, &folder).map(|()| folder)).await;
     pause.thaw().await.and(copied).map(|folder| CaptureSource::Directory(folder.into()))
 }
@@ -201,7 +201,8 @@ impl BackupWorker {
         let repositories = self.open_all(job).await;
         let repositories = self.without_own_storage(job, repositories).await;
         let mending = Mending::begin(job, &repositories, meter).await;
-        let mut request = CaptureRequest { volumes: Vec::new(), pause: None, hostname: job.node_name.clone() };
+        let mut request =
+            CaptureRequest { volumes: Vec::new(), pause: None, trackers: None, hostname: job.node_name.clone() };
         let mut paused = Vec::new();
         let mut limit = Duration::ZERO;
         let keep = retention::common_keep(&job.volumes);

@@ -201,7 +201,8 @@ impl StateSaver {
             tags: archive::tags(&self.name, self.store.epoch().unwrap_or_default().0, state.index),
             work: config.data_dir.join("backup-cache").join(&self.name),
         };
-        let request = CaptureRequest { volumes: vec![volume], pause: None, hostname: config.hostname.clone() };
+        let request =
+            CaptureRequest { volumes: vec![volume], pause: None, trackers: None, hostname: config.hostname.clone() };
         let report = capture(request, &Meter::default()).await?;
         report.snapshots[0][0].clone().map(|snapshot| snapshot.id)
     }

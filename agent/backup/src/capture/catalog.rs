@@ -67,6 +67,10 @@ impl FileVersion {
         self.stamp.to_le_bytes()
     }
 
+    pub(super) fn number(self) -> u128 {
+        self.stamp
+    }
+
     pub(super) fn of_immutable(name: &str) -> Self {
         let mut hash = &ContentId::of(name.as_bytes()).0[..];
         Self { key: hash.get_u64(), stamp: hash.get_u128() }
@@ -123,7 +127,7 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    fn load(work: &WorkFolder) -> io::Result<Self> {
+    pub(super) fn load(work: &WorkFolder) -> io::Result<Self> {
         let file = File::open(work.path.join(NAME))?;
         let mut input = BufReader::new(&file);
         let mut head = [0; HEAD_BYTES];
@@ -188,6 +192,12 @@ impl<'a> CatalogWriter<'a> {
     pub(super) fn unchanged(&self, version: FileVersion) -> Option<FileContent> {
         let previous = self.previous.as_ref()?;
         previous.content(&previous.find(version).ok()?.filter(|record| record.version == version)?).ok()
+    }
+
+    /// Returns the content that an earlier run has read for any version of this file.
+    pub(super) fn earlier(&self, version: FileVersion) -> Option<FileContent> {
+        let previous = self.previous.as_ref()?;
+        previous.content(&previous.find(version).ok()??).ok()
     }
 
     /// Adds a record, and returns its offset.

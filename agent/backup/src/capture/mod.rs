@@ -1,5 +1,7 @@
 //! Stores one moment of several directories in several repositories.
 //!
+//! A large directory has a tracker, which knows what was written (`tracking`). Any other one is compared:
+//!
 //! 1. A very short pause ends all `write` calls that are running.
 //! 2. `precopy` uploads the changed files while their programs run. `catalog` keeps the change time of
 //!    each file, and a quick hash of each piece.
@@ -12,10 +14,13 @@
 //! Without a pause, step 2 builds the trees. `streams` handles the sources that are no directories.
 //!
 //! A target that fails drops out in `upload`, and the others go on. Any failure of a source ends the
-//! whole run without a snapshot. Start reading in `run`.
+//! whole run without a snapshot. Start reading in `run` and `attempt`.
 
+mod attempt;
 mod catalog;
+mod direct;
 mod moment;
+mod pause;
 mod precopy;
 mod rehearsal;
 mod request;
@@ -23,6 +28,7 @@ mod run;
 mod scratch;
 mod settled;
 mod streams;
+mod tracking;
 mod upload;
 mod walk;
 
@@ -30,3 +36,4 @@ pub use self::request::{
     CaptureReport, CaptureRequest, CaptureSource, CaptureVolume, CapturedFolder, NamedFile, Pause,
 };
 pub use self::run::capture;
+pub use self::tracking::{Doubt, Mismatch, Trackers, Tracking, TrackingObstacle};

@@ -3,46 +3,30 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Seek};
-use std::time::{Duration, Instant};
 
 use rustix::fs::ioctl_ficlone;
 use serde::{Deserialize, Serialize};
-use skep_common::duration::go_duration;
 
 use super::CapturedFolder;
 use super::catalog::{Catalog, FileContent, FileVersion};
+use super::direct::bypass_cache;
+use super::pause::PauseLimit;
 use super::scratch::{ScratchFile, WorkFolder, scratch_error};
 use super::settled::{SettledFiles, SettledIndex};
 use super::upload::{LARGE_PIECE_BYTES, Uploader, piece_bytes};
 use super::walk::{FilePart, FoundEntry, WalkStep, each_part, walk_unsettled};
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::format::{ContentId, TreeNode, is_zero};
-use crate::job::Job;
 
 /// Comparing a smaller file is faster than cloning it, because a clone waits for the disk.
 pub(super) const CLONE_BYTES_MIN: u64 = 32 << 20;
 /// Each clone needs a descriptor. Further files are compared.
 pub(super) const CLONES_MAX: usize = 512;
 
-pub(super) struct PauseLimit<'a> {
-    pub(super) job: &'a Job,
-    pub(super) start: Instant,
-    pub(super) length: Duration,
-}
-
-impl PauseLimit<'_> {
-    fn check(&self) -> Result<()> {
-        if self.start.elapsed() < self.length {
-            return self.job.check();
-        }
-        Err(self.overrun())
-    }
-
-    /// Describes a pause that has reached its limit.
-    pub(super) fn overrun(&self) -> RepoError {
-        let message = format!("the changed files could not be read in a pause of {}", go_duration(self.length));
-        RepoError::new(RepoErrorKind::PauseTooLong(self.length), message)
-    }
+/// Describes a change in a pause.
+pub(super) fn not_frozen(root: &CapturedFolder) -> RepoError {
+    let message = format!("a program that was not paused has changed {}", root.path.display());
+    RepoError::new(RepoErrorKind::PauseExpired, message)
 }
 
 /// One line of the listing.
@@ -120,18 +104,13 @@ impl FrozenTree {
                 }
                 WalkStep::Entry(entry) => ListingLine::Entry(entry.node()?.into(), None),
                 WalkStep::EndOfDirectory => ListingLine::EndOfDirectory,
-                WalkStep::Vanished => return Err(self.not_frozen()),
+                WalkStep::Vanished => return Err(not_frozen(&self.root).into()),
             };
             json.clear();
             serde_json::to_writer(&mut json, &line)?;
             json.push(b'\n');
             self.listing.append(&json).map(drop)
         })
-    }
-
-    fn not_frozen(&self) -> io::Error {
-        let message = format!("a program that was not paused has changed {}", self.root.path.display());
-        RepoError::new(RepoErrorKind::PauseExpired, message).into()
     }
 
     fn record_file(
@@ -182,7 +161,7 @@ impl FrozenTree {
             Ok(limit.check()?)
         })?;
         if FileVersion::of(&file.metadata()?) != FileVersion::of(&entry.metadata) {
-            return Err(self.not_frozen());
+            return Err(not_frozen(&self.root).into());
         }
         Ok(FrozenContent::Compared { size, pieces })
     }
@@ -223,7 +202,9 @@ impl FrozenTree {
                 let mut clone = self.clones.pop_front().ok_or(io::ErrorKind::InvalidData)?;
                 let file = clone.file()?;
                 // While a clone exists, each write of the application takes new space.
-                uploader.store_file(file, &file.metadata()?, piece_bytes, &|_| self.spool.check_room())
+                bypass_cache(file);
+                let earlier = FileContent { piece_bytes, ..FileContent::default() };
+                uploader.store_file(file, &file.metadata()?, &earlier, &|_| self.spool.check_room())
             }
             FrozenContent::Compared { size, pieces } => {
                 // No recorded piece is longer, so each stays one piece.

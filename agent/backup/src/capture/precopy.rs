@@ -17,6 +17,7 @@ use rustix::fs::{FsWord, fstatfs, syncfs};
 
 use super::CapturedFolder;
 use super::catalog::{Catalog, CatalogWriter, FileContent, FileVersion};
+use super::direct::bypass_cache;
 use super::scratch::WorkFolder;
 use super::settled::SettledFiles;
 use super::upload::{Uploader, piece_bytes};
@@ -48,7 +49,7 @@ impl Cutoff {
         Self { margin: Duration::from_secs(60), ..Self::before_pause() }
     }
 
-    fn is_after_change(self, file: &Metadata) -> bool {
+    pub(super) fn is_after_change(self, file: &Metadata) -> bool {
         // The clock may have been set back meanwhile.
         let start = self.time.min(SystemTime::now() - self.taken.elapsed());
         JsonTime::from_unix(file.ctime(), file.ctime_nsec()).to_system() + self.margin < start
@@ -63,13 +64,15 @@ pub(super) struct Precopy<'a> {
     syncs: BTreeMap<u64, usize>,
     /// The size of the files so far.
     position: u64,
+    /// Whether no pause follows.
+    is_live: bool,
 }
 
 impl<'a> Precopy<'a> {
     pub(super) fn new(uploader: &'a mut Uploader, work: &'a WorkFolder, cutoff: Cutoff) -> Result<Self> {
         let catalog = CatalogWriter::new(work)?;
         uploader.hasher = Some(catalog.hasher);
-        Ok(Self { uploader, catalog, cutoff, syncs: BTreeMap::new(), position: 0 })
+        Ok(Self { uploader, catalog, cutoff, syncs: BTreeMap::new(), position: 0, is_live: false })
     }
 
     /// Uploads the content of all files. The targets then have every piece of the returned catalog.
@@ -86,6 +89,7 @@ impl<'a> Precopy<'a> {
 
     /// Uploads the content and the trees.
     pub(super) fn store_live(mut self, root: &CapturedFolder) -> Result<()> {
+        self.is_live = true;
         walk(root, &mut |step| match step {
             WalkStep::Entry(entry) => {
                 let mut node = entry.node()?;
@@ -116,7 +120,13 @@ impl<'a> Precopy<'a> {
                 if !self.shows_next_change(&file, &entry.metadata) {
                     version = version.uncertain();
                 }
-                self.uploader.store_file(&file, &entry.metadata, piece_bytes(self.position), &progress)?
+                // The pause reads an uncertain file again, which is quicker from the page cache.
+                if version != version.uncertain() || self.is_live {
+                    bypass_cache(&file);
+                }
+                let earlier = self.catalog.earlier(version).unwrap_or_default();
+                let earlier = FileContent { piece_bytes: piece_bytes(self.position), ..earlier };
+                self.uploader.store_file(&file, &entry.metadata, &earlier, &progress)?
             }
         };
         job.count_file();

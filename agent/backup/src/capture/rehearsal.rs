@@ -75,16 +75,7 @@ impl PauseOutlook<'_> {
         if needed <= patience {
             return Ok(());
         }
-        let limit = go_duration(self.limit);
-        let message = if needed > self.limit {
-            format!(
-                "the changed files need a pause of about {}, and its limit is {limit}",
-                go_duration(rounded(needed))
-            )
-        } else {
-            format!("the changed files could not be read in a pause of {limit}")
-        };
-        Err(RepoError::new(RepoErrorKind::PauseTooLong(needed.max(self.limit)), message))
+        Err(too_long(needed, self.limit))
     }
 
     /// Reads the changed files for at most `patience`, and only counts the bytes of the rest.
@@ -109,6 +100,17 @@ impl PauseOutlook<'_> {
         }
         Ok(rehearsal)
     }
+}
+
+/// Describes a pause that does not begin.
+pub(super) fn too_long(needed: Duration, limit: Duration) -> RepoError {
+    let text = go_duration(limit);
+    let message = if needed > limit {
+        format!("the changed files need a pause of about {}, and its limit is {text}", go_duration(rounded(needed)))
+    } else {
+        format!("the changed files could not be read in a pause of {text}")
+    };
+    RepoError::new(RepoErrorKind::PauseTooLong(needed.max(limit)), message)
 }
 
 /// The reads of a pause, without the pause.

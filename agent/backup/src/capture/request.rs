@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
+use super::Trackers;
 use crate::error::Result;
 use crate::repository::{Repository, SnapshotInfo};
 
@@ -17,8 +18,11 @@ type Content = Box<dyn Read + Send>;
 /// Stops all programs that write to the directories of a capture.
 #[async_trait]
 pub trait Pause: Send + Sync {
-    /// Waits until all writers are frozen. Returns the longest time that they may stay so.
-    async fn freeze(&self) -> Result<Duration>;
+    /// Returns the longest time for which the writers may be frozen.
+    fn limit(&self) -> Duration;
+    /// Waits until all writers are frozen, for at most `limit` from now. It must fail with
+    /// [`crate::RepoErrorKind::PauseExpired`] if that time passes first.
+    async fn freeze(&self, limit: Duration) -> Result<()>;
     /// Lets the writers run. It follows every `freeze`, also a failed one. It must fail with
     /// [`crate::RepoErrorKind::PauseExpired`] if a writer may have run in between.
     async fn thaw(&self) -> Result<()>;
@@ -88,6 +92,8 @@ pub struct CaptureRequest {
     pub volumes: Vec<CaptureVolume>,
     /// Stops the writers of the directories. Without it, each file is stored as it is read.
     pub pause: Option<Arc<dyn Pause>>,
+    /// Track the writes to large directories. Without them, the pause compares all changed files.
+    pub trackers: Option<Trackers>,
     /// The name of this machine in the snapshots.
     pub hostname: String,
 }

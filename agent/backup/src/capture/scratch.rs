@@ -5,6 +5,7 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::PathBuf;
 
+use redb::{BackendError, StorageBackend};
 use rustix::fs::fstatvfs;
 
 use crate::error::{RepoError, RepoErrorKind, Result};
@@ -87,6 +88,16 @@ impl ScratchFile {
         self.file()?.read_exact_at(&mut bytes, offset).map(|()| bytes)
     }
 
+    /// Returns the empty file with this many bytes of memory before it.
+    pub(super) fn with_buffer(self, bytes: usize) -> Self {
+        Self { output: BufWriter::with_capacity(bytes, self.output.into_parts().0), ..self }
+    }
+
+    /// Returns the empty file as the storage of a database.
+    pub(super) fn into_backend(self) -> impl StorageBackend {
+        self.output.into_parts().0
+    }
+
     pub(super) fn check_room(&self) -> io::Result<()> {
         self.output.get_ref().check_room(0)
     }
@@ -106,6 +117,7 @@ fn check_length(bytes: u64) -> io::Result<()> {
     Err(RepoError::new(RepoErrorKind::SpoolFull, message).into())
 }
 
+#[derive(Debug)]
 struct GuardedFile {
     file: File,
     reserve: u64,
@@ -129,6 +141,30 @@ impl Write for GuardedFile {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+impl StorageBackend for GuardedFile {
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.file.metadata()?.len())
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.file.read_exact_at(out, offset)?)
+    }
+
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        self.check_room(len.saturating_sub(self.file.metadata()?.len()))?;
+        Ok(self.file.set_len(len)?)
+    }
+
+    /// The file ends with the process, so it needs no sync.
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        Ok(self.file.write_all_at(data, offset)?)
     }
 }
 

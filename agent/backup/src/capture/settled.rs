@@ -1,7 +1,5 @@
 //! Keeps the nodes of the files whose change time can be trusted, so that the pause only has to check
 //! that time. A new owner, mode, link or attribute also changes it.
-//!
-//! Why not skip these files with inotify or fanotify? Neither reports a store into a mapped page.
 
 use std::fs::File;
 use std::io;

@@ -11,7 +11,8 @@ use rustix::fs::makedev;
 use tar::{Archive, Entry, EntryType, Header};
 
 use super::NamedFile;
-use super::catalog::{CatalogWriter, FileVersion};
+use super::catalog::{CatalogWriter, FileContent, FileVersion};
+use super::direct::bypass_cache;
 use super::scratch::{ScratchFile, WorkFolder, scratch_error};
 use super::upload::{LARGE_PIECE_BYTES, SMALL_PIECE_BYTES, Uploader, piece_bytes, too_deep};
 use super::walk::{WalkStep, node_of, walk};
@@ -135,10 +136,10 @@ impl TarReader<'_> {
             let mut node = entry.node()?;
             if entry.metadata.is_file() {
                 self.position = self.position.saturating_add(entry.metadata.len());
-                let piece_bytes = piece_bytes(self.position);
-                self.uploader
-                    .store_file(&entry.open()?, &entry.metadata, piece_bytes, &|_| Ok(()))?
-                    .move_into(&mut node);
+                let earlier = FileContent { piece_bytes: piece_bytes(self.position), ..FileContent::default() };
+                let file = entry.open()?;
+                bypass_cache(&file);
+                self.uploader.store_file(&file, &entry.metadata, &earlier, &|_| Ok(()))?.move_into(&mut node);
             }
             self.sorter.add(path, &node)
         })

@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::mem::take;
 
 use super::catalog::{FileContent, QuickHasher};
+use super::direct::AlignedBuffer;
 use super::walk::{FilePart, each_part, fill};
 use crate::error::{RepoError, Result};
 use crate::format::{
@@ -18,7 +19,7 @@ pub(super) const LARGE_PIECE_BYTES: u32 = 1 << 20;
 /// The files beyond this many bytes of a volume get large pieces, to limit the memory of the index.
 const SMALL_PIECES_UP_TO: u64 = 64 << 30;
 /// The bytes that are read at once, and shared among the threads.
-const BATCH_BYTES: usize = 4 << 20;
+pub(super) const BATCH_BYTES: usize = 4 << 20;
 const THREAD_BYTES_MIN: usize = 512 << 10;
 const THREADS_MAX: usize = 4;
 
@@ -40,7 +41,7 @@ pub(super) struct Uploader {
     /// The bytes that the last pass has read from files.
     pub(super) read_bytes: u64,
     threads: usize,
-    buffer: Vec<u8>,
+    buffer: AlignedBuffer,
     /// The directories that lead to the current entry.
     open: Vec<(TreeNode, TreeBuilder)>,
     totals: SnapshotTotals,
@@ -57,7 +58,7 @@ impl Uploader {
             hasher: None,
             read_bytes: 0,
             threads,
-            buffer: Vec::new(),
+            buffer: AlignedBuffer::default(),
             open: Vec::new(),
             totals,
             top_tree: None,
@@ -73,13 +74,13 @@ impl Uploader {
         self.totals = SnapshotTotals::default();
         self.hasher = None;
         self.read_bytes = 0;
-        self.buffer = vec![0; BATCH_BYTES];
+        self.buffer = AlignedBuffer::new(BATCH_BYTES);
         let result = pass(self).and_then(|value| self.each_target(SnapshotWriter::flush).map(|()| value));
-        self.buffer = Vec::new();
+        self.buffer = AlignedBuffer::default();
         if self.has_targets() { result.map(Some) } else { Ok(None) }
     }
 
-    fn has_targets(&self) -> bool {
+    pub(super) fn has_targets(&self) -> bool {
         self.targets.iter().any(Result::is_ok)
     }
 
@@ -95,43 +96,63 @@ impl Uploader {
 
     /// Returns whether all targets have all these pieces.
     pub(super) fn has(&self, ids: &[ContentId]) -> bool {
-        self.targets.iter().flatten().all(|target| ids.iter().all(|id| target.has(BlobKey::new(BlobKind::Data, *id))))
+        ids.iter().all(|id| self.has_blob(BlobKind::Data, *id))
+    }
+
+    pub(super) fn has_blob(&self, kind: BlobKind, id: ContentId) -> bool {
+        self.targets.iter().flatten().all(|target| target.has(BlobKey::new(kind, id)))
     }
 
     /// Uploads the next bytes of a file, and adds them to `content`.
     pub(super) fn append(&mut self, content: &mut FileContent, bytes: &[u8]) -> Result<()> {
-        self.job.check()?;
-        let pieces: Vec<&[u8]> = bytes.chunks(content.piece_bytes as usize).collect();
-        let prepared = parallel(&pieces, self.threads.min(bytes.len() / THREAD_BYTES_MIN), |&piece| {
-            let id = ContentId::of(piece);
-            let blob = (!self.has(&[id])).then(|| Blob::new(BlobKind::Data, id, piece));
-            (id, self.hasher.map(|hasher| hasher.hash(piece)), blob)
-        });
-        for (id, hash, blob) in prepared {
-            content.ids.push(id);
+        self.append_changed(content, bytes, &FileContent::default())
+    }
+
+    /// Like [`Self::append`], but takes the id from `earlier` for each piece whose quick hash is the same there.
+    fn append_changed(&mut self, content: &mut FileContent, bytes: &[u8], earlier: &FileContent) -> Result<()> {
+        let mut pieces = Vec::new();
+        for (number, piece) in (content.ids.len()..).zip(bytes.chunks(content.piece_bytes as usize)) {
+            let hash = self.hasher.map(|hasher| hasher.hash(piece));
+            let is_same = hash.is_some() && hash.as_ref() == earlier.hashes.get(number);
+            pieces.push((piece, earlier.ids.get(number).copied().filter(|id| is_same && self.has(&[*id]))));
             content.hashes.extend(hash);
-            if let Some(blob) = blob {
-                self.each_target(|target| target.add(&blob))?;
-            }
         }
+        let changed = Vec::from_iter(pieces.iter().filter(|(_, id)| id.is_none()).map(|(piece, _)| *piece));
+        let mut new_ids = self.store_pieces(&changed)?.into_iter();
+        content.ids.extend(pieces.into_iter().filter_map(|(_, id)| id.or_else(|| new_ids.next())));
         content.size += bytes.len() as u64;
         Ok(())
     }
 
-    /// Uploads a file. `progress` gets the length of each part.
+    /// Uploads those of some pieces that a target lacks, and returns the ids of all.
+    pub(super) fn store_pieces(&mut self, pieces: &[&[u8]]) -> Result<Vec<ContentId>> {
+        self.job.check()?;
+        let bytes: usize = pieces.iter().map(|piece| piece.len()).sum();
+        let prepared = parallel(pieces, self.threads.min(bytes / THREAD_BYTES_MIN), |&piece| {
+            let id = ContentId::of(piece);
+            (id, (!self.has(&[id])).then(|| Blob::new(BlobKind::Data, id, piece)))
+        });
+        for blob in prepared.iter().filter_map(|(_, blob)| blob.as_ref()) {
+            self.each_target(|target| target.add(blob))?;
+        }
+        Ok(prepared.into_iter().map(|(id, _)| id).collect())
+    }
+
+    /// Uploads a file in pieces of the size in `earlier`. `progress` gets the length of each part.
     pub(super) fn store_file(
         &mut self,
         file: &File,
         metadata: &Metadata,
-        piece_bytes: u32,
+        earlier: &FileContent,
         progress: &dyn Fn(u64) -> io::Result<()>,
     ) -> io::Result<FileContent> {
+        let piece_bytes = earlier.piece_bytes;
         let mut content = FileContent { piece_bytes, ..FileContent::default() };
         let mut hole = FileContent { piece_bytes, ..FileContent::default() };
         let mut buffer = take(&mut self.buffer);
         content.size = each_part(file, metadata, &mut buffer, &mut |part| {
             if let FilePart::Data(bytes) = part {
-                self.append(&mut content, bytes)?;
+                self.append_changed(&mut content, bytes, earlier)?;
                 self.read_bytes += bytes.len() as u64;
                 return progress(bytes.len() as u64);
             }
@@ -176,15 +197,21 @@ impl Uploader {
         node.subtree = Some(self.store_tree(tree)?);
         if let Some((_, parent)) = self.open.last_mut() {
             parent.add(&node);
-        } else {
-            let mut top = TreeBuilder::new();
-            top.add(&node);
-            self.top_tree = Some(self.store_tree(top)?);
+            return Ok(());
         }
+        self.set_root(&node, self.totals.files, self.totals.bytes)
+    }
+
+    /// Ends the snapshot with its root, whose tree is stored, and the number and the size of its files.
+    pub(super) fn set_root(&mut self, root: &TreeNode, files: u64, bytes: u64) -> Result<()> {
+        let mut top = TreeBuilder::new();
+        top.add(root);
+        self.top_tree = Some(self.store_tree(top)?);
+        (self.totals.files, self.totals.bytes) = (files, bytes);
         Ok(())
     }
 
-    fn store_tree(&mut self, tree: TreeBuilder) -> Result<ContentId> {
+    pub(super) fn store_tree(&mut self, tree: TreeBuilder) -> Result<ContentId> {
         let blob = tree.finish()?;
         self.each_target(|target| target.add(&blob)).map(|()| blob.id)
     }

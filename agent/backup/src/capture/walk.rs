@@ -8,13 +8,14 @@ use std::fs::{File, Metadata};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Dir, FileType, Mode, OFlags, SeekFrom, getxattr, listxattr, openat, readlinkat, seek};
 use rustix::io::Errno;
 
 use super::CapturedFolder;
+use super::direct::{ALIGNMENT, read_at};
 use super::settled::SettledIndex;
 use crate::error::{RepoError, Result};
 use crate::format::{DEPTH_MAX, JsonTime, ROOT_NAME, TreeNode, TreeNodeKind, Xattr};
@@ -105,7 +106,7 @@ fn descend(
 }
 
 impl<'a> FoundEntry<'a> {
-    fn new(name: &'a [u8], path: &'a Path, handle: File) -> io::Result<Self> {
+    pub(super) fn new(name: &'a [u8], path: &'a Path, handle: File) -> io::Result<Self> {
         Ok(Self { name, path, metadata: handle.metadata()?, handle })
     }
 
@@ -150,7 +151,7 @@ impl<'a> FoundEntry<'a> {
     }
 }
 
-fn kind_of(metadata: &Metadata) -> TreeNodeKind {
+pub(super) fn kind_of(metadata: &Metadata) -> TreeNodeKind {
     match FileType::from_raw_mode(metadata.mode()) {
         FileType::RegularFile => TreeNodeKind::File,
         FileType::Directory => TreeNodeKind::Dir,
@@ -200,7 +201,8 @@ pub(super) fn each_part(
             offset += step;
             continue;
         }
-        let length = fill(&mut buffer[..wanted], |rest, filled| file.read_at(rest, offset + filled as u64))?;
+        let whole_blocks = wanted.next_multiple_of(ALIGNMENT).min(buffer.len());
+        let length = read_at(file, &mut buffer[..whole_blocks], offset)?.min(wanted);
         if length > 0 {
             visit(FilePart::Data(&buffer[..length]))?;
         }

@@ -176,7 +176,7 @@ pub(crate) async fn repository(storage: Arc<dyn Storage>, path: &str) -> Reposit
 }
 
 pub(crate) fn request(volumes: Vec<CaptureVolume>, pause: Option<Arc<dyn Pause>>) -> CaptureRequest {
-    CaptureRequest { volumes, pause, hostname: "node".into() }
+    CaptureRequest { volumes, pause, trackers: None, hostname: "node".into() }
 }
 
 pub(crate) async fn take(volume: CaptureVolume, pause: Option<Arc<dyn Pause>>) -> Outcome<SnapshotInfo> {
@@ -204,8 +204,12 @@ pub(crate) fn limited(
 
 #[async_trait]
 impl<F: FnMut(usize) -> Outcome<()> + Send> Pause for ScriptedPause<F> {
-    async fn freeze(&self) -> Outcome<Duration> {
-        self.thaw().await.map(|()| self.1)
+    fn limit(&self) -> Duration {
+        self.1
+    }
+
+    async fn freeze(&self, _: Duration) -> Outcome<()> {
+        self.thaw().await
     }
 
     async fn thaw(&self) -> Outcome<()> {
@@ -255,7 +259,11 @@ pub(crate) fn tool(name: &str) -> PathBuf {
 
 /// Returns whether the test must be skipped, because it lacks `root` or a program.
 pub(crate) fn lacks(needs: &[&str]) -> bool {
-    let has = |need: &str| if need == "root" { rustix::process::geteuid().is_root() } else { tool(need).exists() };
+    let has = |need: &str| match need {
+        "root" => rustix::process::geteuid().is_root(),
+        "tracefs" => fs::read_to_string("/proc/filesystems").unwrap().contains(need),
+        _ => tool(need).exists(),
+    };
     let Some(need) = needs.iter().find(|need| !has(need)) else { return false };
     let is_excused = env::var_os(format!("SKEP_TEST_NO_{}", need.to_uppercase())).is_some();
     assert!(is_excused || env::var_os("SKEP_REQUIRE_ALL").is_none(), "the test needs {need}");
@@ -269,6 +277,12 @@ pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
         assert!(start.elapsed() < Duration::from_secs(120), "waited in vain until {what}");
         thread::sleep(Duration::from_millis(50));
     }
+}
+
+/// Waits until a capture trusts the change times of all existing files.
+pub(crate) fn let_files_settle() {
+    let start = Instant::now();
+    wait_until("the files are old", || start.elapsed() > Duration::from_millis(2100));
 }
 
 /// A process that ends with the test.

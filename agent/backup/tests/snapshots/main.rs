@@ -9,3 +9,4 @@ mod moment;
 mod replicas;
 mod restic;
 mod streams;
+mod tracking;

@@ -5,18 +5,12 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use skep_backup::*;
 use tokio_util::sync::CancellationToken;
 
 use crate::bed::*;
-
-/// Waits until a capture trusts the change times of all existing files.
-fn let_files_settle() {
-    let start = Instant::now();
-    wait_until("the files are old", || start.elapsed() > Duration::from_millis(2100));
-}
 
 /// Returns a pause that follows a script, which changes files after the pre-copy.
 fn after_script(folder: PathBuf, script: &'static str) -> Option<Arc<dyn Pause>> {

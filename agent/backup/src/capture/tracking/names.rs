@@ -1,0 +1,136 @@
+//! The first half of a pass: brings the names in the index up to date, and finds new inodes.
+
+use std::fs::File;
+use std::io;
+use std::mem::take;
+use std::os::unix::fs::MetadataExt;
+
+use rustix::fs::{Dir, Mode, OFlags, openat};
+use rustix::io::Errno;
+
+use super::index::InodeRecord;
+use super::lapse::{Doubt, Tracked, TrackingObstacle};
+use super::pass::TrackerPass;
+use super::sys::InodeHandle;
+use super::tracker::Tracker;
+use crate::capture::catalog::FileVersion;
+use crate::capture::upload::SMALL_PIECE_BYTES;
+use crate::capture::walk::kind_of;
+use crate::format::{JsonTime, TreeNode, TreeNodeKind};
+
+impl Tracker {
+    /// Gives an inode an empty record, which the pass fills.
+    pub(super) fn discover(&mut self, handle: InodeHandle, kind: TreeNodeKind) -> Tracked<()> {
+        let InodeHandle { number, generation } = handle;
+        let node = TreeNode::new(kind, 0, JsonTime::default());
+        let record =
+            InodeRecord { generation, piece_bytes: SMALL_PIECE_BYTES, stamp: 0, examined: self.marks.newest, node };
+        self.index.put_record(number, &record)?;
+        self.backlog.inodes.insert(number);
+        if kind == TreeNodeKind::Dir {
+            self.backlog.folders.insert(number);
+        } else {
+            // A program may have opened it before its directory was watched.
+            self.backlog.open.insert(number);
+        }
+        Ok(())
+    }
+
+    pub(super) fn forget(&mut self, inode: u64) -> Tracked<()> {
+        if inode == self.root_inode {
+            return Err(Doubt::Replaced.into());
+        }
+        self.stale.remove(&inode);
+        self.unlinked.extend(self.index.remove(inode)?);
+        Ok(())
+    }
+
+    /// Forgets the inodes that have no name in the tree.
+    pub(super) fn forget_unlinked(&mut self) -> Tracked<()> {
+        while !self.unlinked.is_empty() {
+            for inode in take(&mut self.unlinked) {
+                if self.index.links(inode)?.is_empty() {
+                    self.forget(inode)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl TrackerPass<'_> {
+    pub(super) fn update_names(&mut self) -> Tracked<()> {
+        for (folder, name) in self.tracker.backlog.names.clone() {
+            if let Some(file) = self.open_folder(folder)? {
+                self.update_name(folder, &file, &name)?;
+            }
+            self.tracker.backlog.names.remove(&(folder, name));
+        }
+        while let Some(folder) = self.tracker.backlog.folders.min() {
+            if let Some(file) = self.open_folder(folder)? {
+                self.list(folder, &file)?;
+            }
+            self.tracker.backlog.folders.remove(folder);
+        }
+        Ok(())
+    }
+
+    /// Opens a directory whose names may have changed, which also changes its time.
+    fn open_folder(&mut self, folder: u64) -> Tracked<Option<File>> {
+        self.tracker.backlog.inodes.insert(folder);
+        Ok(self.open(folder, Some(TreeNodeKind::Dir), OFlags::NOATIME)?.map(|(file, _)| file))
+    }
+
+    fn list(&mut self, folder: u64, file: &File) -> Tracked<()> {
+        self.tracker.watch.add_folder(file).map_err(TrackingObstacle::of_call("watch its files"))?;
+        let mut names = Vec::from_iter(self.tracker.index.children(folder)?.into_iter().map(|(name, _)| name));
+        let read = |names: &mut Vec<Vec<u8>>| -> io::Result<()> {
+            Dir::new(file.try_clone()?)?.try_for_each(|entry| Ok(names.push(entry?.file_name().to_bytes().into())))
+        };
+        read(&mut names).map_err(|error| self.tracker.failure(folder, error))?;
+        names.retain(|name| name != b"." && name != b"..");
+        names.sort_unstable();
+        names.dedup();
+        names.iter().try_for_each(|name| self.update_name(folder, file, name))
+    }
+
+    fn update_name(&mut self, folder: u64, file: &File, name: &[u8]) -> Tracked<()> {
+        (self.check)()?;
+        let inode = match openat(file, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
+            _ if self.tracker.skipped.contains(&(folder, name.to_vec())) => None,
+            Err(Errno::NOENT) => None,
+            entry => self.identify(folder, &entry.map_err(|error| self.tracker.failure(folder, error))?.into())?,
+        };
+        if let Some(former) = self.tracker.index.set_name(folder, name, inode)? {
+            self.tracker.unlinked.insert(former);
+            self.tracker.backlog.inodes.insert(former);
+        }
+        Ok(())
+    }
+
+    /// Returns the inode of an entry, unless snapshots skip its kind. Adds it to the backlog if it may have changed.
+    fn identify(&mut self, folder: u64, entry: &File) -> Tracked<Option<u64>> {
+        let tracker = &mut *self.tracker;
+        let metadata = entry.metadata().map_err(|error| tracker.failure(folder, error))?;
+        if kind_of(&metadata) == TreeNodeKind::Socket {
+            return Ok(None);
+        }
+        let found = InodeHandle::of(entry).ok().filter(|(_, mount)| *mount == self.mount);
+        let (handle, _) = found.ok_or(TrackingObstacle::InnerMount)?;
+        let record = tracker.index.record(metadata.ino())?;
+        match record {
+            Some(record) if record.generation == handle.generation => {
+                if record.stamp != FileVersion::of(&metadata).number() {
+                    tracker.backlog.inodes.insert(handle.number);
+                }
+            }
+            _ => {
+                if record.is_some() {
+                    tracker.forget(handle.number)?;
+                }
+                tracker.discover(handle, kind_of(&metadata))?;
+            }
+        }
+        Ok(Some(handle.number))
+    }
+}
