@@ -194,7 +194,10 @@ impl TrackerPass<'_> {
         let stale = tracker.stale.get(&inode);
         numbers.retain(|number| *number < record.piece_count() && stale.is_none_or(|it| !it.contains(*number)));
         bypass_cache(&file);
-        let runs = read_pieces(&file, &record, &numbers).map_err(|error| tracker.failure(inode, error))?;
+        // A bad block must not stop the check of all others, nor the snapshots, which may have its content.
+        let runs = read_pieces(&file, &record, &numbers)
+            .inspect_err(|error| tracing::warn!(%error, path = ?tracker.path_of(inode), "a file cannot be read"))
+            .unwrap_or_default();
         let pieces = runs.iter().flat_map(|(_, bytes)| bytes.chunks(record.piece_bytes as usize));
         let mut differing = Vec::new();
         for (number, piece) in numbers.into_iter().zip(pieces) {

@@ -148,7 +148,7 @@ impl Tracker {
             stale.insert_range(range.start / step..range.end.div_ceil(step));
         }
         stale.remove_range(record.piece_count()..);
-        if !stale.is_empty() || record.stamp != earlier.stamp {
+        if !stale.is_empty() || record.stamp == 0 || record.stamp != earlier.stamp {
             self.checks.changed.insert(*inode);
         }
         if !stale.is_empty() {

@@ -86,7 +86,9 @@ impl Tracker {
         let job = uploader.job.clone();
         self.find_open_files()?;
         let (start, mut waited) = (Instant::now(), Duration::ZERO);
-        TrackerPass::new(self, &|| job.check())?.run(&mut PieceSink::Upload { uploader, waited: &mut waited })?;
+        // A first pass over millions of files reads no byte for a long time, and must not count as stalled.
+        let check = || job.check().inspect(|()| job.count_file());
+        TrackerPass::new(self, &check)?.run(&mut PieceSink::Upload { uploader, waited: &mut waited })?;
         let time = start.elapsed().saturating_sub(waited);
         self.marks.confirm()?;
         Ok(time)

@@ -265,6 +265,7 @@ impl TrackerLease {
             let tracker = self.tracker.insert(started.map_err(|lapse| history.add(lapse))?);
             history.clean_until.get_or_insert(tracker.checks.clean_until);
             history.obstacle = None;
+            tracing::info!(path = ?root.path, "the writes to a volume are tracked from now on");
         }
         Ok(())
     }
