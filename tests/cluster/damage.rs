@@ -207,6 +207,47 @@ fn lost_swarm_returns_with_its_intact_files_and_a_failure() {
 }
 
 #[test]
+fn missed_write_is_an_error_until_its_note_is_deleted() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = network.machine_with(|machine| machine.use_tracked_disk(600));
+    if !machine.can_track_writes() {
+        return;
+    }
+    let dir = machine.scratch("");
+    let site = Site::new(machine, &dir, &["a"]);
+    let has_problem = || skep(&site.machine, "problems -q").out.contains("tracking/pics-");
+    let large = site.file("pics", "large").display().to_string();
+    let is_exported = |id: &str| {
+        site.ok(&format!("volume snapshot export pics {id} -o {}", dir.join("out.tar").display()));
+        site.sh(&format!("tar xOf out.tar ./large | cmp -s - {large} && echo same || true")) == "same"
+    };
+    site.sh(&format!("echo row | dd of={large} bs=8k seek=50 conv=notrunc"));
+    let doubtful = site.ok("volume snapshot create -q pics").trim().to_owned();
+    assert!(is_exported(&doubtful) && !has_problem());
+
+    // A write to the file behind the loop device passes the trace by. The hourly check reads the changed files.
+    site.sh(&format!(
+        "sync -f {large}; image=$(losetup -nO BACK-FILE $(findmnt -no SOURCE -T {large}))
+        echo missed | dd of=$image bs=4k seek=$(debugfs -R 'bmap volumes/pics/_data/large 9' $image) conv=notrunc
+        dd if={large} iflag=nocache count=0"
+    ));
+    site.sh(&format!("touch {large}"));
+    site.snapshot();
+    wait_for("the check", SOON, || site.machine.data_dir().join("tracking-mismatch").exists().then_some(()));
+    assert!(is_exported(site.ok("volume snapshot create -q pics").trim()) && has_problem());
+    let restore = skep(&site.machine, &format!("volume snapshot restore pics {doubtful} --as old"));
+    assert_has(&restore.err, "may have wrong bytes");
+
+    let problems = skep(&site.machine, "problems --format {{.Advice}}").out;
+    site.sh(problems.split('`').find(|part| part.starts_with("rm ")).unwrap());
+    site.snapshot();
+    assert!(!has_problem());
+}
+
+#[test]
 fn scheduled_check_finds_damage_and_still_frees_space() {
     if !can_run() {
         return;

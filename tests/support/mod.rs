@@ -142,6 +142,8 @@ pub(crate) struct Machine {
     pub options: Vec<String>,
     /// File system for the data directory, if it is not the machine's normal disk.
     pub disk: Option<disk::Disk>,
+    /// Whether the daemon tracks the writes to each volume, or else to none.
+    tracks_writes: bool,
     /// In-memory file system that is mounted at `dir`.
     memory: Option<disk::Disk>,
     dir: tempfile::TempDir,
@@ -223,6 +225,23 @@ impl Machine {
         self.memory = None;
     }
 
+    /// Puts the data directory on a disk of its own, and makes the daemon track the writes to each volume there.
+    /// Call it before the first start.
+    pub(crate) fn use_tracked_disk(&mut self, megabytes: u64) {
+        self.disk = disk::Disk::freezable(&self.data_dir(), megabytes);
+        self.tracks_writes = self.disk.is_some();
+    }
+
+    /// Returns whether the machine has got its tracked disk. Otherwise the test must be skipped.
+    pub(crate) fn can_track_writes(&self) -> bool {
+        let can = self.tracks_writes && fs::read_to_string("/proc/filesystems").is_ok_and(|it| it.contains("tracefs"));
+        if !can {
+            assert!(std::env::var_os("SKEP_REQUIRE_ALL").is_none(), "tracking needs a loop device and tracefs");
+            eprintln!("SKIP: there is no loop device, or no tracefs");
+        }
+        can
+    }
+
     /// Makes the daemon serve its metrics after its next start.
     pub(crate) fn serve_metrics(&mut self) {
         self.options.push(format!("--metrics-addr={METRICS}"));
@@ -251,6 +270,7 @@ impl Machine {
         let mut command = in_namespace(&self.name, &[&binary, "daemon", "--hostname", &self.hostname]);
         command.args(&self.options).arg("--data-dir").arg(self.data_dir()).arg("--run-dir").arg(self.run_dir());
         command.arg("--cgroup-parent").arg(&self.name);
+        command.env("SKEP_TEST_TRACKING", if self.tracks_writes { "eager" } else { "off" });
         self.daemon = Some(command.stdin(Stdio::null()).stderr(log).spawn().expect("start the daemon"));
         wait_for("the daemon to answer", SOON, || {
             let ended = self.daemon.as_mut().and_then(|child| child.try_wait().ok().flatten());
@@ -487,7 +507,7 @@ fn in_namespace(name: &str, command: &[&str]) -> Command {
     let mut nsenter = Command::new("nsenter");
     nsenter.arg(format!("--net=/run/netns/{name}")).arg("--").args(command);
     // No daemon of a test may turn to a public CA.
-    nsenter.env("SKEP_ACME_DIRECTORY", "off");
+    nsenter.env("SKEP_ACME_DIRECTORY", "off").env("SKEP_TEST_TRACKING", "off");
     nsenter
 }
 

@@ -84,7 +84,18 @@ impl TestNetwork {
         let hostname = format!("m{number}");
         // `tests/run --all` gives the release build to the daemons of the long tests.
         let binary = std::env::var_os("SKEP_TEST_BINARY").unwrap_or(SKEP.into()).into();
-        Machine { name, address, hostname, binary, options: Vec::new(), disk: None, memory, dir, daemon: None }
+        Machine {
+            name,
+            address,
+            hostname,
+            binary,
+            options: Vec::new(),
+            disk: None,
+            tracks_writes: false,
+            memory,
+            dir,
+            daemon: None,
+        }
     }
 
     /// Runs a command in the network that connects the machines, like an external client.

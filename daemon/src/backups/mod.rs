@@ -6,6 +6,7 @@
 //! - **Leader change.** Jobs outlive the session, and wait for the next one.
 //! - **Crash.** The next daemon gets the jobs again and repeats their current phase. A snapshot exists
 //!   only when its last object is written, and a pause ends with the daemon.
+//! - **Trackers** of large volumes outlive their jobs, and end with the daemon (`tracking.rs`).
 //! - **Damage.** Each job reports the damage that it meets. The next snapshot heals it (`mending.rs`).
 //!
 //! Read next: `worker.rs` for the loop, then `snapshot.rs`, `restore.rs` and `install.rs`.
@@ -27,6 +28,7 @@ mod retention;
 mod snapshot;
 mod target_rules;
 mod targets;
+mod tracking;
 mod worker;
 
 use skep_backup::{RepoError, RepoErrorKind};
@@ -35,6 +37,7 @@ use skep_proto::chain::chain;
 pub(crate) use holder::Holder;
 pub(crate) use listing::describe as describe_snapshot;
 pub(crate) use targets::{Targets, check_writer, direct_storage, open_state, repository_key};
+pub(crate) use tracking::trackers;
 pub(crate) use worker::BackupWorker;
 
 type RepoResult<T> = Result<T, RepoError>;

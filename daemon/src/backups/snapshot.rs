@@ -89,7 +89,7 @@ fn note_error(place: &mut pb::JobRepository, error: &RepoError) {
     place.set_failure(super::failure_of(error).unwrap_or_default());
 }
 
-fn with_remedy(error: RepoError) -> RepoError {
+fn with_remedy(error: RepoError, job: &pb::BackupJob) -> RepoError {
     let remedy = match error.kind() {
         RepoErrorKind::PauseExpired | RepoErrorKind::PauseTooLong(_) => "raise max_pause",
         RepoErrorKind::SpoolFull => "free some space",
@@ -98,7 +98,9 @@ fn with_remedy(error: RepoError) -> RepoError {
         }
         _ => return error,
     };
-    refused(format!("{error}; {remedy}, or set tar_command or `mode: live` in x-skep.backup"))
+    let obstacle = job.volumes.iter().find_map(|it| it.tracking.as_ref()?.lack());
+    let cause = obstacle.map(|obstacle| format!("; {obstacle}")).unwrap_or_default();
+    refused(format!("{error}{cause}; {remedy}, or set tar_command or `mode: live` in x-skep.backup"))
 }
 
 async fn list(repository: &Repository) -> RepoResult<Vec<pb::VolumeSnapshot>> {
@@ -201,12 +203,16 @@ impl BackupWorker {
         let repositories = self.open_all(job).await;
         let repositories = self.without_own_storage(job, repositories).await;
         let mending = Mending::begin(job, &repositories, meter).await;
-        let mut request =
-            CaptureRequest { volumes: Vec::new(), pause: None, trackers: None, hostname: job.node_name.clone() };
+        let mut request = CaptureRequest {
+            volumes: Vec::new(),
+            pause: None,
+            trackers: self.trackers.clone(),
+            hostname: job.node_name.clone(),
+        };
         let mut paused = Vec::new();
         let mut limit = Duration::ZERO;
         let keep = retention::common_keep(&job.volumes);
-        let mut commands = Vec::new();
+        let (mut commands, mut works) = (Vec::new(), Vec::new());
         for (wanted, repositories) in job.volumes.iter().zip(&repositories) {
             let policy = retention::policy(&wanted.policy);
             if repositories.is_empty() {
@@ -232,6 +238,7 @@ impl BackupWorker {
             } else if policy.mode != CaptureMode::Live {
                 paused.extend(names);
                 limit = limit.max(policy.max_pause);
+                works.push((wanted.backup.clone(), work.clone()));
             }
             request.volumes.push(CaptureVolume {
                 source,
@@ -247,11 +254,12 @@ impl BackupWorker {
         let pause = pause.map(|pause| Arc::new(pause.with_history(job)));
         request.pause = pause.clone().map(|pause| -> Arc<dyn Pause> { pause });
         let report = capture(request, meter).await;
+        self.follow_trackers(job, works);
         job.pause_ms = pause.map_or(0, |pause| millis(pause.longest()));
         if let Err(RepoErrorKind::PauseTooLong(needed)) = report.as_ref().map_err(RepoError::kind) {
             job.needed_pause_ms = millis(needed).max(1);
         }
-        let report = report.map_err(with_remedy)?;
+        let report = report.map_err(|error| with_remedy(error, job))?;
         job.pause_ms = millis(report.pause);
         record(job, report, &repositories, keep).await;
         if job.cause() == pb::SnapshotCause::Job {

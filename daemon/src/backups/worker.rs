@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skep_backup::{Meter, RepoError, retrying};
+use skep_backup::{Meter, RepoError, Trackers, retrying};
 use skep_engine::container::Containers;
 use skep_engine::volume::Volumes;
 use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
@@ -37,6 +37,7 @@ type RunningJobs = BTreeMap<(String, Phase), AbortOnDropHandle<()>>;
 pub(crate) struct BackupWorker {
     pub(crate) targets: Targets,
     pub(crate) containers: Containers,
+    pub(crate) trackers: Option<Trackers>,
 }
 
 /// What a node does in one phase of a job.
@@ -101,12 +102,16 @@ impl BackupWorker {
 
     /// Removes the copies of restores that have ended, and the caches of volumes that are gone.
     async fn sweep(&self, open: Vec<String>) -> RepoResult<()> {
-        let volumes = self.containers.volumes().clone();
+        let (volumes, trackers) = (self.containers.volumes().clone(), self.trackers.clone());
         blocking(move || {
             volumes.abandon_restores(&|copy| is_needed(copy, &open)).map_err(local)?;
             let caches = fs::read_dir(volumes.snapshot_dir()).into_iter().flatten().flatten();
             let mut unused = caches.filter(|entry| is_unused_cache(&volumes, entry));
-            unused.try_for_each(|entry| fs::remove_dir_all(entry.path())).map_err(|error| refused(error.to_string()))
+            unused
+                .try_for_each(|entry| fs::remove_dir_all(entry.path()))
+                .map_err(|error| refused(error.to_string()))?;
+            trackers.iter().for_each(Trackers::sweep);
+            Ok(())
         })
         .await
     }

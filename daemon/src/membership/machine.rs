@@ -158,7 +158,8 @@ impl Machine {
         let (known_epoch, has_new_managers, cancel_join) = (ClusterEpoch::default(), false, CancellationToken::new());
         let holder = Holder::new(&self.config.data_dir, agent.view(), sessions.clone());
         let targets = Targets::new(sessions, Arc::clone(&holder));
-        let backups = BackupWorker { targets: targets.clone(), containers: self.config.containers.clone() };
+        let trackers = crate::backups::trackers(&self.config.data_dir);
+        let backups = BackupWorker { targets: targets.clone(), containers: self.config.containers.clone(), trackers };
         let calls = crate::grpc::node::serve(self.config.clone(), executor, Arc::clone(&holder));
         Ok(Box::new(Active {
             swarm,

@@ -101,11 +101,26 @@ impl pb::BackupTarget {
     }
 }
 
+impl pb::WriteTracking {
+    /// Says why a pause must read all changed files of the volume, if that has another cause than its small size.
+    #[must_use]
+    pub fn lack(&self) -> Option<String> {
+        let cause = if self.wrong_file.is_empty() { &self.obstacle } else { "it has missed one" };
+        (!cause.is_empty()).then(|| format!("the node cannot track the writes to the volume, because {cause}"))
+    }
+}
+
 impl pb::VolumeBackup {
     /// Returns whether a service needs further snapshots of the volume.
     #[must_use]
     pub fn is_protected(&self) -> bool {
         self.protected_since > 0
+    }
+
+    /// Returns whether its snapshots of a time may have wrong bytes, because its node has missed a write.
+    #[must_use]
+    pub fn is_doubtful(&self, time: u64) -> bool {
+        self.tracking.as_ref().is_some_and(|it| (it.doubtful_since..it.doubtful_until).contains(&time))
     }
 
     /// Returns whether any target has a snapshot.

@@ -56,6 +56,7 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
     }
     let mut found = held_targets(volume);
     found.extend(super::damage::of_volume(volume));
+    found.extend(super::tracking::of_volume(volume, now));
     let subject = format!("volume {} on {}", volume.volume, volume.node_name);
     let command =
         |verb: &str| format!("remove the cause, and run `skep volume snapshot {verb} {}`", quote(&volume.volume));

@@ -20,6 +20,7 @@ mod lost_data;
 mod nodes;
 mod routes;
 mod services;
+mod tracking;
 
 use futures_util::future::{BoxFuture, join_all};
 use skep_api::link::ApiLink;

@@ -5,6 +5,8 @@ use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind, BackupJobPhase};
 
 use super::jobs::{self, short};
+use super::tracking;
+use skep_manager_state::feature;
 use skep_manager_state::store::{Change, State};
 
 /// Like [`jobs::after_report`]. Also stores the findings of the node, and tells the user of the job.
@@ -20,6 +22,11 @@ pub(super) fn after_report(state: &State, node: NodeId, report: &pb::BackupJobRe
             && let Some(loss) = restore_loss(job, volume)
         {
             edit(state, &mut changes, &volume.backup, |record| record.restore_loss.clone_from(&loss));
+        }
+        if let Some(reported) = done.tracking.as_ref().filter(|_| state.feature_level() >= feature::NEWEST) {
+            edit(state, &mut changes, &volume.backup, |record| {
+                record.tracking = tracking::after_report(record.tracking.as_ref(), reported, Moment(job.started_at));
+            });
         }
         for (place, done) in volume.repositories.iter().zip(&done.repositories) {
             let Some(findings) = &done.findings else { continue };

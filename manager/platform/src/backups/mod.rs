@@ -63,6 +63,7 @@ mod steps;
 mod targets;
 #[cfg(test)]
 pub(crate) mod tests;
+mod tracking;
 mod unattended;
 
 pub(crate) use coverage::plan_notices;

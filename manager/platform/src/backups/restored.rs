@@ -64,6 +64,15 @@ impl RestoreDraft<'_> {
     pub(super) fn consequences(&self, job: &pb::BackupJob) -> Vec<String> {
         let chosen = snapshots_of_job(job, &self.found.snapshots);
         let mut notices: Vec<_> = chosen.iter().filter_map(|it| empty_notice(it, &self.found.snapshots)).collect();
+        let is_doubtful = |it: &&&pb::VolumeSnapshot| {
+            self.state.volume_backup(&it.backup).is_some_and(|record| record.is_doubtful(it.created_at))
+        };
+        notices.extend(chosen.iter().filter(is_doubtful).map(|it| {
+            format!(
+                "snapshot {} may have wrong bytes, because its node has missed a write; check the data",
+                short_id(&it.id)
+            )
+        }));
         // The restore of a whole swarm runs the steps itself.
         if self.is_in_place() && !self.is_of_whole_swarm() {
             notices.extend(missed_steps(self.state, &chosen).into_keys().map(|name| {

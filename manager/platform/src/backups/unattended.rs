@@ -2,7 +2,7 @@
 //!
 //! 1. The old writers have certainly stopped. `swarm/src/dispatcher/fence.rs` proves this, and counts anew under each leader.
 //! 2. No snapshot was overdue when the node went down. [`refusal`] checks this again on those that the targets have.
-//! 3. All restores of the stack install, or none (`rebind.rs`). None accepts a damaged snapshot (`damage.rs`).
+//! 3. All restores of the stack install, or none (`rebind.rs`). None accepts a damaged or doubtful snapshot.
 //! 4. Only a cache, and a volume whose backup is off, start empty.
 //! 5. A person's decision wins: a pause, a drain, a cancelled restore, and a restore of the managers.
 
@@ -64,6 +64,8 @@ pub(super) enum Hold {
     Unsaved(String),
     #[error("the last snapshot of {0} was already {age} old", age = human_duration(*.1).to_lowercase())]
     Stale(String, Duration),
+    #[error("the last snapshot of {0} may have wrong bytes")]
+    Doubtful(String),
     #[error("the managers were restored after its last snapshot")]
     Restored,
     /// The text says which service would keep waiting.
@@ -228,6 +230,9 @@ impl<'a> LostStack<'a> {
             let snapshot = found.snapshots.iter().find(|it| it.id == *id && it.backup == volume.backup)?;
             if snapshot.epoch != state.epoch_of_claims() {
                 return Some(Hold::Restored);
+            }
+            if state.volume_backup(&snapshot.backup).is_some_and(|record| record.is_doubtful(snapshot.created_at)) {
+                return Some(Hold::Doubtful(source_text(&volume.source)));
             }
             let copy = copies.values().find(|it| volume.replaced_ids.contains(&it.id.get()));
             let policy = copy.map(|it| it.policy.clone()).unwrap_or_default();
