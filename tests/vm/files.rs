@@ -81,6 +81,16 @@ impl VmFiles {
         Some(copy)
     }
 
+    /// Returns a folder that a script has prepared. A missing one is reported as in [`Self::find`].
+    pub(crate) fn folder(&self, name: &str) -> Option<PathBuf> {
+        let folder = self.dir.join(name);
+        if !folder.exists() {
+            skip(&format!("{name}: {REMEDY}-{name}"));
+            return None;
+        }
+        Some(folder)
+    }
+
     fn try_find(kernel: &str) -> Result<Self, String> {
         let busybox = ["/usr/bin/busybox", "/bin/busybox"].map(PathBuf::from).into_iter().find(|path| path.exists());
         let busybox = busybox.ok_or("busybox: install busybox-static")?;
@@ -183,17 +193,22 @@ fn cargo() -> OsString {
     env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
 }
 
-/// Builds the runtime's container tests if necessary, and returns the path of their binary. The
+/// Returns the binary of the runtime's container tests.
+pub(crate) fn container_tests() -> PathBuf {
+    test_program("containers", "runtime")
+}
+
+/// Builds a test program of the crate in `folder` if necessary, and returns the path of its binary. The
 /// build selects the whole workspace, because selecting one crate would change the Cargo features
 /// and recompile everything.
-pub(crate) fn container_tests() -> PathBuf {
-    let arguments = ["test", "--workspace", "--locked", "--test", "containers", "--no-run", "--message-format=json"];
+pub(crate) fn test_program(name: &str, folder: &str) -> PathBuf {
+    let arguments = ["test", "--workspace", "--locked", "--test", name, "--no-run", "--message-format=json"];
     let messages = output_of(in_repository(cargo()).args(arguments));
     let mut built = messages.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     let executable = built.find_map(|message| {
-        // Select the test binary by its source path, because the engine has one with the same name.
-        let ours = message["target"]["src_path"].as_str()?.ends_with("runtime/tests/containers/main.rs");
+        // Select the test binary by its source path, because two crates can use the same name.
+        let ours = message["target"]["src_path"].as_str()?.ends_with(&format!("{folder}/tests/{name}/main.rs"));
         message["executable"].as_str().filter(|_| ours).map(PathBuf::from)
     });
-    executable.expect("cargo says where the container tests are")
+    executable.expect("cargo says where the test program is")
 }

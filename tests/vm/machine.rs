@@ -102,7 +102,7 @@ fn write_root(files: &VmFiles, guest: &Guest<'_>, file: File) -> io::Result<()> 
         let file = file?;
         root.copy(&format!("guest/apparmor/{}", file.file_name().display()), &file.path())?;
     }
-    for (number, module) in modules::in_order(&files.modules).iter().enumerate() {
+    for (number, module) in modules::in_order(&files.modules, modules::WANTED).iter().enumerate() {
         root.copy(&format!("modules/{number:03}"), module)?;
     }
     root.finish()

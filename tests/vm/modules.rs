@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 /// Modules for containers and their network. The kernel could load most of them on demand, but this
 /// needs `modprobe`, which the virtual machine does not have.
-const WANTED: &[&str] = &[
+pub(crate) const WANTED: &[&str] = &[
     // Other modules need this one, but do not list it as a dependency.
     "crc32c_generic",
     "overlay",
@@ -44,13 +44,13 @@ const WANTED: &[&str] = &[
     "virtio_blk",
 ];
 
-/// Returns the paths of the [`WANTED`] modules below `root`, with dependencies first. Modules
+/// Returns the paths of the `wanted` modules below `root`, with dependencies first. Modules
 /// without a file are skipped, because they are built into the kernel.
-pub(crate) fn in_order(root: &Path) -> Vec<PathBuf> {
+pub(crate) fn in_order(root: &Path, wanted: &[&str]) -> Vec<PathBuf> {
     let mut known = BTreeMap::new();
     collect(root, &mut known);
     let mut order = Vec::new();
-    for name in WANTED {
+    for name in wanted {
         add(name, &known, &mut order);
     }
     order

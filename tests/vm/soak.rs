@@ -1,0 +1,60 @@
+//! Tests the tracking of written blocks on the kernels of distributions, and on stacks of devices.
+
+use std::fs;
+use std::path::PathBuf;
+
+use tempfile::NamedTempFile;
+
+use crate::files::{self, VmFiles};
+use crate::machine::{self, Guest};
+use crate::{assert_all_passed, modules};
+
+const MODULES: &[&str] = &["xfs", "raid1", "ecb", "xts", "dm-crypt"];
+const DISK_BYTES: u64 = 1100 << 20;
+
+const PARTITION: &str = "soak ext4 partition 200";
+const OTHERS: &str = "soak xfs partition 40
+    for device in linear two_segments mirror encrypted; do soak ext4 $device 20 SKEP_SOAK_MAY_REFUSE=1; done";
+
+fn soak(files: Option<VmFiles>, name: &str, runs: &str) {
+    let Some(files) = files else { return };
+    let Some(tools) = files.folder("soak") else { return };
+    let program = files::stripped("strip", files::test_program("soak", "agent/backup"));
+    let mut all: Vec<(String, PathBuf)> = vec![("soak".into(), program.to_path_buf())];
+    for tool in fs::read_dir(tools).expect("list the tools").flatten() {
+        all.push((tool.file_name().display().to_string(), tool.path()));
+    }
+    let modules = modules::in_order(&files.modules, &[modules::WANTED, MODULES].concat());
+    let loaded = modules::in_order(&files.modules, modules::WANTED).len();
+    all.extend(modules.into_iter().enumerate().skip(loaded).map(|(number, path)| (format!("{number:03}.ko"), path)));
+    let programs = &Vec::from_iter(all.iter().map(|(name, path)| (name.as_str(), path.as_path())));
+
+    let disk = NamedTempFile::new_in(&files.dir).expect("make a file");
+    disk.as_file().set_len(DISK_BYTES).expect("extend the disk");
+    let script = &[include_str!("guest/soak"), runs].concat();
+    assert_all_passed(&machine::run(&files, &Guest { name, programs, script, disk: Some(disk.path()) }));
+}
+
+#[test]
+#[ignore = "takes minutes; `tests/run --all` runs it"]
+fn tracked_snapshots_are_right_on_ext4_with_the_oldest_kernel() {
+    soak(VmFiles::find(), "soak-oldest", PARTITION);
+}
+
+#[test]
+#[ignore = "takes minutes; `tests/run --all` runs it"]
+fn tracked_snapshots_are_right_on_ext4_with_the_newest_kernel() {
+    soak(VmFiles::find_stacking(), "soak-newest", PARTITION);
+}
+
+#[test]
+#[ignore = "takes minutes; `tests/run --all` runs it"]
+fn tracked_snapshots_are_right_on_other_disks_with_the_oldest_kernel() {
+    soak(VmFiles::find(), "soak-oldest-others", OTHERS);
+}
+
+#[test]
+#[ignore = "takes minutes; `tests/run --all` runs it"]
+fn tracked_snapshots_are_right_on_other_disks_with_the_newest_kernel() {
+    soak(VmFiles::find_stacking(), "soak-newest-others", OTHERS);
+}
