@@ -122,6 +122,15 @@ async fn changes_just_before_the_pause_are_in_the_copy() {
 }
 
 #[tokio::test]
+async fn write_through_a_new_name_outside_the_directory_is_noticed() {
+    let Some(it) = TrackedBed::new("ext4", Trackers::eager).await else { return };
+    it.bed.write("file", 200_000);
+    it.snapshot().await;
+    it.bed.sh("ln data/file outside; echo changed 1<> outside; rm outside");
+    assert_eq!(it.snapshot().await, SnapshotCost { read: PIECE, has_frozen: true });
+}
+
+#[tokio::test]
 async fn store_into_a_mapping_from_before_the_tracker_is_noticed() {
     let Some(it) = TrackedBed::new("ext4", Trackers::eager).await else { return };
     it.bed.write("mapped", 200_000);

@@ -60,7 +60,10 @@ impl Tracker {
     ) -> Tracked<Self> {
         let folder = File::open(&root.path).map_err(|error| RepoError::file("read", &root.path, error))?;
         let filesystem = TracedFilesystem::of(&folder)?;
-        let watch = TreeWatch::start().and_then(|watch| watch.add_folder(&folder).map(|()| watch));
+        let watch = TreeWatch::start().and_then(|watch| {
+            watch.add_filesystem(&folder)?;
+            watch.add_folder(&folder).map(|()| watch)
+        });
         let watch = watch.map_err(TrackingObstacle::of_call("watch its files"))?;
         let (handle, _) = InodeHandle::of(&folder).map_err(TrackingObstacle::of_call("watch its files"))?;
         let trace = trace_of(&filesystem).map_err(TrackingObstacle::of_call("trace its disk"))?;

@@ -69,7 +69,8 @@ impl Touched {
         if mask & (CHANGE_EVENTS | libc::FAN_Q_OVERFLOW) != 0 {
             self.inodes.insert(inode.ok_or_else(missing)?);
         }
-        if mask & (FAN_OPEN | FAN_ONDIR) == FAN_OPEN && pid != std::process::id() {
+        // A new link changes the attributes, and a program can open it without an event.
+        if mask & (FAN_OPEN | FAN_ATTRIB) != 0 && mask & FAN_ONDIR == 0 && pid != std::process::id() {
             self.open.insert(inode.ok_or_else(missing)?);
         }
         if self.names.len() > NAMES_MAX {
@@ -98,6 +99,13 @@ impl TreeWatch {
     pub(super) fn add_folder(&self, folder: &File) -> io::Result<()> {
         let mask = NAME_EVENTS | CHANGE_EVENTS | FAN_OPEN | FAN_ONDIR | FAN_EVENT_ON_CHILD;
         sys::fanotify_mark(&self.group, libc::FAN_MARK_ADD, mask, folder)
+    }
+
+    /// Watches all files of a filesystem for new names, and for the end of their writes. The directory of a file gets
+    /// no event if a program links the file to a name outside the tree, and writes through that name.
+    pub(super) fn add_filesystem(&self, folder: &File) -> io::Result<()> {
+        let flags = libc::FAN_MARK_ADD | libc::FAN_MARK_FILESYSTEM;
+        sys::fanotify_mark(&self.group, flags, FAN_ATTRIB | FAN_CLOSE_WRITE, folder)
     }
 
     /// Watches a file through all its names, of which some may be outside the tree.
