@@ -3,6 +3,8 @@
 use std::fs::File;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use rustix::fs::{Advice, FallocateFlags, copy_file_range, fadvise, fallocate};
@@ -15,6 +17,7 @@ const FILES: usize = 4;
 const FILE_BYTES: u64 = 8 * PIECE;
 /// After this number of changes, a writer turns to its next file. The others mostly rest.
 const TURN: usize = 24;
+const SHIFTS: [FallocateFlags; 2] = [FallocateFlags::INSERT_RANGE, FallocateFlags::COLLAPSE_RANGE];
 
 pub(crate) type Change = Box<dyn FnMut(&mut Rng) -> String>;
 
@@ -174,7 +177,7 @@ pub(crate) fn extents(folder: &Path, random: &mut Rng) -> Change {
             fallocate(&file, mode, offset, length).unwrap();
             format!("{mode:?} {length} at {offset}")
         };
-        match random.u8(..16) {
+        match random.u8(..20) {
             choice if choice < 2 || !(FILE_BYTES - PIECE..FILE_BYTES + PIECE).contains(&end) => {
                 let sizes = [(); 2].map(|()| random.u64(FILE_BYTES - PIECE..FILE_BYTES + PIECE) / unit * unit);
                 sizes.iter().for_each(|size| file.set_len(*size).unwrap());
@@ -190,7 +193,8 @@ pub(crate) fn extents(folder: &Path, random: &mut Rng) -> Change {
                 copy_file_range(input, Some(&mut { from }), &file, Some(&mut { offset }), count).unwrap();
                 format!("copy {length} from {from} of file {source} to {offset}")
             }
-            9..=11 => shift(&file, random),
+            9 | 10 => shift(&file, random),
+            11..=15 => shift_and_restore(&file, random),
             _ => {
                 file.write_all_at(&random_bytes(random, 2 * length), offset).unwrap();
                 format!("write {} at {offset}", 2 * length)
@@ -202,19 +206,21 @@ pub(crate) fn extents(folder: &Path, random: &mut Rng) -> Change {
 /// Moves the rest of a file to other offsets.
 fn shift(file: &File, random: &mut Rng) -> String {
     let (offset, length) = (random.u64(..FILE_BYTES / 2 / BLOCK) * BLOCK, random.u64(1..4) * BLOCK);
-    let modes = [FallocateFlags::INSERT_RANGE, FallocateFlags::COLLAPSE_RANGE];
-    if random.bool() {
-        let mode = random.choice(modes).unwrap();
-        fallocate(file, mode, offset, length).unwrap();
-        return format!("{mode:?} {length} at {offset}");
-    }
-    // Each pair restores the map. The write makes the tracker read, perhaps between the two shifts.
+    let mode = random.choice(SHIFTS).unwrap();
+    fallocate(file, mode, offset, length).unwrap();
+    format!("{mode:?} {length} at {offset}")
+}
+
+/// Shifts a file back and forth, which restores its map. The write makes the tracker read, perhaps in between.
+fn shift_and_restore(file: &File, random: &mut Rng) -> String {
     let written = write_somewhere(file, FILE_BYTES - PIECE, random);
-    for _ in 0..random.u8(1..20) {
-        for mode in modes {
-            fallocate(file, mode, offset, length).unwrap();
-            crate::writers::dawdle(random);
+    // A count would end too early on a quick machine, and take minutes on an emulated one.
+    let end = Instant::now() + Duration::from_millis(random.u64(1..80));
+    while Instant::now() < end {
+        for mode in SHIFTS {
+            fallocate(file, mode, 0, BLOCK).unwrap();
+            thread::sleep(Duration::from_micros(50));
         }
     }
-    format!("{written}, then insert and collapse {length} at {offset}")
+    format!("{written}, then shift and restore")
 }

@@ -23,6 +23,7 @@ mod writers;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use std::{env, fs};
 
 use fastrand::Rng;
@@ -42,6 +43,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const PRUNE_ROUNDS: u64 = 25;
 /// The tracker checks itself beside the writers after this number of rounds.
 const CHECK_ROUNDS: u64 = 7;
+/// The totals are printed this often, so that a slow machine shows progress.
+const REPORT_PERIOD: Duration = Duration::from_secs(3);
 
 #[tokio::test]
 async fn tracked_snapshots_equal_their_moments_on_ext4() {
@@ -73,10 +76,14 @@ async fn soak(filesystem: &str) {
         disk.path()
     };
     let mut soak = Soak::new(&folder, seed).await;
+    let mut reported = Instant::now();
     for number in 1..=rounds {
         soak.round(number).await;
         if number % PRUNE_ROUNDS == 0 || number == rounds {
             soak.prune().await;
+        }
+        if number == rounds || reported.elapsed() > REPORT_PERIOD {
+            reported = Instant::now();
             println!("soak: {filesystem}, seed {seed}, {number} rounds: {:?}, {:?}", soak.status(), soak.totals);
         }
     }
