@@ -30,16 +30,22 @@ pub(crate) struct VmFiles {
 pub(crate) struct Board {
     program: &'static str,
     /// Arguments of the emulator.
-    pub(crate) arguments: [&'static str; 4],
+    pub(crate) arguments: &'static [&'static str],
     /// Name of the serial port in the kernel.
     pub(crate) console: &'static str,
 }
 
-const AMD64: Board = Board { program: "qemu-system-x86_64", arguments: ["-M", "q35", "-cpu", "max"], console: "ttyS0" };
+const AMD64: Board =
+    Board { program: "qemu-system-x86_64", arguments: &["-M", "q35", "-cpu", "max"], console: "ttyS0" };
+
+/// The clock of this machine counts 2 ns for each instruction, so its programs see a quick processor. With a second
+/// processor, it would need minutes to boot.
+pub(crate) const AMD64_WITH_SLOW_CLOCK: Board =
+    Board { arguments: &["-M", "q35", "-cpu", "max,-erms,-fsrm", "-icount", "shift=1", "-smp", "1"], ..AMD64 };
 
 /// The processor of the Raspberry Pi 5. It supports 32-bit programs, and all sizes of pages.
 const ARM64: Board =
-    Board { program: "qemu-system-aarch64", arguments: ["-M", "virt", "-cpu", "cortex-a76"], console: "ttyAMA0" };
+    Board { program: "qemu-system-aarch64", arguments: &["-M", "virt", "-cpu", "cortex-a76"], console: "ttyAMA0" };
 
 enum Emulator {
     /// The emulator is installed on this machine.

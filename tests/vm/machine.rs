@@ -69,7 +69,7 @@ pub(crate) fn run(files: &VmFiles, guest: &Guest<'_>) -> Transcript {
     let root = tempfile::NamedTempFile::new().expect("make a file");
     write_root(files, guest, root.reopen().expect("open the file")).expect("write the first root filesystem");
     let mut command = files.emulator();
-    command.args(files.board.arguments).args(["-accel", ACCELERATOR, "-smp", "2", "-m", MEMORY_MIB]);
+    command.args(["-accel", ACCELERATOR, "-smp", "2", "-m", MEMORY_MIB]).args(files.board.arguments);
     command.args(["-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"]);
     command.arg("-append").arg(format!("console={} {KERNEL_ARGUMENTS}", files.board.console));
     command.arg("-kernel").arg(&files.kernel).arg("-initrd").arg(root.path());

@@ -17,7 +17,9 @@ const OTHERS: &str = "soak xfs partition 40
     for device in linear two_segments mirror encrypted; do soak ext4 $device 20 SKEP_SOAK_MAY_REFUSE=1; done";
 
 fn soak(files: Option<VmFiles>, name: &str, runs: &str) {
-    let Some(files) = files else { return };
+    let Some(mut files) = files else { return };
+    // By a real clock, no pass of the tracker would fit into a short pause, and each round would try them all.
+    files.board = &files::AMD64_WITH_SLOW_CLOCK;
     let Some(tools) = files.folder("soak") else { return };
     let program = files::stripped("strip", files::test_program("soak", "agent/backup"));
     let mut all: Vec<(String, PathBuf)> = vec![("soak".into(), program.to_path_buf())];
