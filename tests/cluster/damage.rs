@@ -236,7 +236,7 @@ fn missed_write_is_an_error_until_its_note_is_deleted() {
     ));
     site.sh(&format!("touch {large}"));
     site.snapshot();
-    wait_for("the check", SOON, || site.machine.data_dir().join("tracking-mismatch").exists().then_some(()));
+    wait_for("the check", SOON, || site.machine.data_dir().join("tracking-fault").exists().then_some(()));
     assert!(is_exported(site.ok("volume snapshot create -q pics").trim()) && has_problem());
     let restore = skep(&site.machine, &format!("volume snapshot restore pics {doubtful} --as old"));
     assert_has(&restore.err, "may have wrong bytes");

@@ -30,7 +30,7 @@ fn two_hundred_tracked_snapshots_of_busy_databases_are_complete() {
         save_and_start_databases(&machine);
         let log = machine.log();
         assert_eq!(log.matches("are tracked from now on").count(), 3, "{log}");
-        assert!(!machine.data_dir().join("tracking-mismatch").exists(), "{log}");
+        assert!(!machine.data_dir().join("tracking-fault").exists(), "{log}");
     }
 }
 

@@ -19,8 +19,8 @@ mod restore;
 mod storage;
 
 pub use capture::{
-    CaptureReport, CaptureRequest, CaptureSource, CaptureVolume, CapturedFolder, Doubt, Mismatch, NamedFile, Pause,
-    Trackers, Tracking, TrackingObstacle, capture,
+    CaptureReport, CaptureRequest, CaptureSource, CaptureVolume, CapturedFolder, Doubt, NamedFile, Pause, Trackers,
+    Tracking, TrackingFault, TrackingObstacle, capture,
 };
 pub use error::{RepoError, RepoErrorKind};
 pub use format::{ContentId, RepositoryKey};

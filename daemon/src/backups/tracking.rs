@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use skep_backup::{Mismatch, Trackers, Tracking};
+use skep_backup::{Trackers, Tracking, TrackingFault};
 use skep_proto::model::moment::millis;
 use skep_proto::pb;
 
@@ -24,10 +24,10 @@ fn describe(tracking: Tracking) -> pb::WriteTracking {
         Tracking::Unneeded => unknown,
         Tracking::Active { .. } => pb::WriteTracking { is_active: true, ..unknown },
         Tracking::Impossible(obstacle) => pb::WriteTracking { obstacle: obstacle.to_string(), ..unknown },
-        Tracking::Ended(Mismatch { file, doubtful_since, note }) => {
+        Tracking::Ended(TrackingFault { text, doubtful_since, note }) => {
             let since = doubtful_since.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
-            let mismatch_note = note.display().to_string();
-            pb::WriteTracking { wrong_file: file, mismatch_note, doubtful_since: since.map_or(0, millis), ..unknown }
+            let fault_note = note.display().to_string();
+            pb::WriteTracking { fault: text, fault_note, doubtful_since: since.map_or(0, millis), ..unknown }
         }
     }
 }
@@ -41,7 +41,7 @@ impl BackupWorker {
             let work = works.iter().find(|(backup, _)| *backup == volume.backup);
             volume.tracking = Some(work.map(|(_, work)| describe(trackers.status(work))).unwrap_or_default());
         }
-        // The job does not wait, and the next one reports a mismatch. Its capture also ends a check that still runs.
+        // The job does not wait, and the next one reports a fault. Its capture also ends a check that still runs.
         tokio::spawn(async move {
             for (_, work) in works {
                 trackers.check(work).await;

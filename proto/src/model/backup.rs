@@ -105,7 +105,7 @@ impl pb::WriteTracking {
     /// Says why a pause must read all changed files of the volume, if that has another cause than its small size.
     #[must_use]
     pub fn lack(&self) -> Option<String> {
-        let cause = if self.wrong_file.is_empty() { &self.obstacle } else { "it has missed one" };
+        let cause = if self.fault.is_empty() { &self.obstacle } else { "it has noted a fault" };
         (!cause.is_empty()).then(|| format!("the node cannot track the writes to the volume, because {cause}"))
     }
 }

@@ -36,4 +36,4 @@ pub use self::request::{
     CaptureReport, CaptureRequest, CaptureSource, CaptureVolume, CapturedFolder, NamedFile, Pause,
 };
 pub use self::run::capture;
-pub use self::tracking::{Doubt, Mismatch, Trackers, Tracking, TrackingObstacle};
+pub use self::tracking::{Doubt, Trackers, Tracking, TrackingFault, TrackingObstacle};

@@ -199,7 +199,7 @@ async fn missed_write_ends_the_tracking_until_its_note_is_deleted() {
         echo missed | dd of=../../image bs=$(stat -fc %S .) seek=$block conv=notrunc; dd if=data/table iflag=nocache count=0"#);
     it.check().await;
     let Tracking::Ended(mismatch) = it.status() else { panic!("{:?}", it.status()) };
-    assert!(mismatch.file.ends_with("data/table") && mismatch.doubtful_since.is_some(), "{mismatch:?}");
+    assert!(mismatch.text.ends_with("data/table") && mismatch.doubtful_since.is_some(), "{mismatch:?}");
     it.snapshot().await;
     assert_eq!(Trackers::new(it.target.path("")).status(&it.target.path("work")), it.status());
     wait_until("the trace has ended", || it.in_trace("pwd").is_empty());

@@ -15,15 +15,15 @@ pub(super) fn after_report(
 ) -> Option<pb::WriteTracking> {
     let stored = stored.cloned().unwrap_or_default();
     let (mut doubtful_since, mut doubtful_until) = (stored.doubtful_since, stored.doubtful_until);
-    if reported.doubtful_since > 0 && stored.wrong_file.is_empty() {
+    if reported.doubtful_since > 0 && stored.fault.is_empty() {
         doubtful_since = if doubtful_since > 0 { doubtful_since } else { reported.doubtful_since };
         doubtful_until = started_at.0;
     }
     let next = pb::WriteTracking {
         is_active: reported.is_active,
         obstacle: short(&reported.obstacle),
-        wrong_file: short(&reported.wrong_file),
-        mismatch_note: short(&reported.mismatch_note),
+        fault: short(&reported.fault),
+        fault_note: short(&reported.fault_note),
         doubtful_since,
         doubtful_until,
     };
@@ -37,7 +37,7 @@ mod tests {
     #[test]
     fn doubt_ends_with_the_first_report_of_a_mismatch_and_outlasts_its_note() {
         let active = pb::WriteTracking { is_active: true, ..Default::default() };
-        let ended = |doubtful_since| pb::WriteTracking { wrong_file: "f".into(), doubtful_since, ..Default::default() };
+        let ended = |doubtful_since| pb::WriteTracking { fault: "f".into(), doubtful_since, ..Default::default() };
         let mut record = pb::VolumeBackup::default();
         for (reported, started_at, doubtful) in [
             (pb::WriteTracking::default(), 10, vec![]),

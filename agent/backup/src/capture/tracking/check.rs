@@ -3,15 +3,14 @@
 //! The check runs beside the programs, so a piece can also differ because of a write that is on its way. It is a
 //! mismatch only if later passes find no reason for it. A capture ends the check, and the next one continues.
 
-use std::mem::take;
-use std::path::PathBuf;
+use std::mem::{replace, take};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use roaring::RoaringTreemap;
 use rustix::fs::OFlags;
 
-use super::lapse::Tracked;
+use super::lapse::{FileFault, Tracked};
 use super::pass::TrackerPass;
 use super::pieces::{PieceSink, batch_length, read_pieces};
 use super::tracker::Tracker;
@@ -39,9 +38,9 @@ type PiecePlace = (u64, u64);
 pub(super) struct CheckPlan {
     /// The files that have changed since the last reread.
     pub(super) changed: RoaringTreemap,
-    /// The files that the running reread has not finished, and its next piece.
+    /// The files that the running reread has not finished, and the next piece of the first.
     reread: RoaringTreemap,
-    reread_place: PiecePlace,
+    reread_piece: u64,
     reread_at: Instant,
     /// The next piece for the slices, and the bytes that they are behind.
     slice_place: PiecePlace,
@@ -59,7 +58,7 @@ impl CheckPlan {
         Self {
             changed: RoaringTreemap::new(),
             reread: RoaringTreemap::new(),
-            reread_place: (0, 0),
+            reread_piece: 0,
             reread_at: Instant::now(),
             slice_place: (0, 0),
             slice_debt: 0,
@@ -81,65 +80,48 @@ fn can_reread(bytes: u64, (read_bytes, read_time): (u64, Duration)) -> bool {
     u128::from(bytes) * read_time.as_micros() <= u128::from(read_bytes) * REREAD_TIME_MAX.as_micros()
 }
 
-/// The result of the comparison of some pieces.
-enum Compared {
-    /// These bytes are right, and the file has further pieces from this number on.
-    Right(u64, Option<u64>),
-    Wrong,
-}
-
 impl Tracker {
-    /// Does the checks that are due, or also the hourly ones. Returns the path of a file whose copy is wrong.
-    pub(super) fn check(&mut self, job: &Job, is_thorough: bool) -> Tracked<Option<PathBuf>> {
+    /// Does the checks that are due, or also the hourly ones.
+    pub(super) fn check(&mut self, job: &Job, is_thorough: bool) -> Tracked<()> {
         let check = || job.check();
         let mut pass = TrackerPass::new(self, &check)?;
-        let mut wrong = pass.check_slice()?;
+        pass.check_slice()?;
         let plan = &pass.tracker.checks;
-        if wrong.is_none() && plan.reread.is_empty() && (is_thorough || plan.reread_at.elapsed() >= REREAD_PERIOD) {
+        if plan.reread.is_empty() && (is_thorough || plan.reread_at.elapsed() >= REREAD_PERIOD) {
             pass.plan_reread()?;
         }
-        while wrong.is_none()
-            && let Some(inode) = pass.tracker.checks.reread.min()
-        {
-            let (current, number) = pass.tracker.checks.reread_place;
-            match pass.compare((inode, if current == inode { number } else { 0 }), u64::MAX)? {
-                Compared::Wrong => wrong = Some(inode),
-                Compared::Right(_, Some(next)) => pass.tracker.checks.reread_place = (inode, next),
-                Compared::Right(_, None) => {
-                    pass.tracker.checks.reread.remove(inode);
-                    pass.tracker.checks.reread_place = (0, 0);
-                }
+        while let Some(inode) = pass.tracker.checks.reread.min() {
+            let (_, next) = pass.compare((inode, pass.tracker.checks.reread_piece), u64::MAX)?;
+            pass.tracker.checks.reread_piece = next.unwrap_or(0);
+            if next.is_none() {
+                pass.tracker.checks.reread.remove(inode);
             }
         }
-        Ok(wrong.map(|inode| self.path_of(inode)))
+        Ok(())
     }
 }
 
 impl TrackerPass<'_> {
-    /// Returns the inode of a wrong piece.
-    fn check_slice(&mut self) -> Tracked<Option<u64>> {
+    fn check_slice(&mut self) -> Tracked<()> {
         let Tracker { checks: plan, index, .. } = &mut *self.tracker;
-        let time = std::mem::replace(&mut plan.sliced_at, Instant::now()).elapsed();
+        let time = replace(&mut plan.sliced_at, Instant::now()).elapsed();
         plan.slice_debt = index.bytes.min(plan.slice_debt + slice_bytes(index.bytes, time));
         let mut has_wrapped = false;
         while let CheckPlan { slice_place: (from, number), slice_debt: debt @ 1.., .. } = self.tracker.checks {
             let Some(inode) = self.tracker.index.next_inode(from)? else {
                 let plan = &mut self.tracker.checks;
-                plan.clean_until = std::mem::replace(&mut plan.sweep_start, SystemTime::now());
+                plan.clean_until = replace(&mut plan.sweep_start, SystemTime::now());
                 plan.slice_place = (0, 0);
-                if std::mem::replace(&mut has_wrapped, true) {
+                if replace(&mut has_wrapped, true) {
                     break;
                 }
                 continue;
             };
-            let Compared::Right(bytes, next) = self.compare((inode, if inode == from { number } else { 0 }), debt)?
-            else {
-                return Ok(Some(inode));
-            };
+            let (bytes, next) = self.compare((inode, if inode == from { number } else { 0 }), debt)?;
             self.tracker.checks.slice_place = next.map_or((inode + 1, 0), |number| (inode, number));
             self.tracker.checks.slice_debt = debt.saturating_sub(bytes);
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Lists all directories, which also finds the files whose events were missed. Then chooses the files to read.
@@ -163,9 +145,9 @@ impl TrackerPass<'_> {
         self.tracker.confirm()
     }
 
-    /// Compares one batch of pieces, of about `bytes_max` at most.
-    fn compare(&mut self, (inode, first): PiecePlace, bytes_max: u64) -> Tracked<Compared> {
-        let Some(record) = self.tracker.index.record(inode)? else { return Ok(Compared::Right(0, None)) };
+    /// Compares one batch of pieces, of about `bytes_max` at most. Returns their size, and the next piece of the file.
+    fn compare(&mut self, (inode, first): PiecePlace, bytes_max: u64) -> Tracked<(u64, Option<u64>)> {
+        let Some(record) = self.tracker.index.record(inode)? else { return Ok((0, None)) };
         let count = bytes_max.div_ceil(record.piece_bytes.into()).min(batch_length(&record) as u64);
         let end = record.piece_count().min(first + count);
         let mut suspects = self.differing(inode, (first..end).collect())?;
@@ -179,9 +161,10 @@ impl TrackerPass<'_> {
             // Only a piece that has differed before the pass, and still does, is without a reason.
             suspects = self.differing(inode, suspects)?;
         }
-        let next = (end < record.piece_count()).then_some(end);
-        let bytes = record.bytes_of(first.min(end)..end).count() as u64;
-        Ok(if suspects.is_empty() { Compared::Right(bytes, next) } else { Compared::Wrong })
+        if !suspects.is_empty() {
+            return Err(FileFault::Mismatch(self.tracker.path_of(inode)).into());
+        }
+        Ok((record.bytes_of(first.min(end)..end).count() as u64, (end < record.piece_count()).then_some(end)))
     }
 
     /// Returns those of some pieces that are not stale, and differ from the index.

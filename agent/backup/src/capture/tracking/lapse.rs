@@ -1,6 +1,7 @@
 //! The reasons for which a tracker ends.
 
 use std::io;
+use std::path::PathBuf;
 
 use crate::error::RepoError;
 
@@ -56,6 +57,16 @@ impl TrackingObstacle {
     }
 }
 
+/// A finding that a person must see. It ends all trackers of the machine.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::capture) enum FileFault {
+    #[error("the node has missed a write to {}", .0.display())]
+    Mismatch(PathBuf),
+    /// The kernel reports such an error only once to a program that opens the file later.
+    #[error("the disk has lost a write to {}, and its program may not know that ({})", .0.display(), .1)]
+    LostWrite(PathBuf, io::Error),
+}
+
 /// The failure of a tracker's work. Only `Failed` leaves the tracker usable.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::capture) enum Lapse {
@@ -63,6 +74,8 @@ pub(in crate::capture) enum Lapse {
     Doubt(#[from] Doubt),
     #[error(transparent)]
     Obstacle(#[from] TrackingObstacle),
+    #[error(transparent)]
+    Fault(#[from] FileFault),
     #[error(transparent)]
     Failed(#[from] RepoError),
 }

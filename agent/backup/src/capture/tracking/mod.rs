@@ -15,7 +15,7 @@
 //! 3. Any doubt drops the tracker, and the next one reads everything ([`Doubt`]).
 //! 4. A tracker starts only on a known filesystem, and after a direct write has appeared at its block (`disk`).
 //! 5. `check` reads unmarked pieces after each snapshot: all of them in a day, and the changed files every hour.
-//!    A mismatch ends tracking on the machine.
+//!    A mismatch ends tracking on the machine, and so does a write that its disk has lost.
 //!
 //! Why fanotify, and not inotify? Its events name the inode, so renames and hard links need no rules. It also has no
 //! limit that a volume with many directories would take from other programs.
@@ -44,4 +44,4 @@ pub(super) use self::lapse::Setback;
 pub use self::lapse::{Doubt, TrackingObstacle};
 pub(super) use self::pieces::Spool;
 pub(super) use self::trackers::TrackerLease;
-pub use self::trackers::{Mismatch, Trackers, Tracking};
+pub use self::trackers::{Trackers, Tracking, TrackingFault};

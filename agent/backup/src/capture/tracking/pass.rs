@@ -12,7 +12,7 @@ use rustix::fs::OFlags;
 
 use super::extents::ExtentMap;
 use super::index::InodeRecord;
-use super::lapse::{Tracked, TrackingObstacle};
+use super::lapse::{FileFault, Tracked, TrackingObstacle};
 use super::pieces::{MappedFile, PieceSink};
 use super::sys::{self, InodeHandle, Writeback};
 use super::tracker::Tracker;
@@ -22,7 +22,7 @@ use crate::capture::moment::not_frozen;
 use crate::capture::precopy::Cutoff;
 use crate::capture::upload::piece_bytes;
 use crate::capture::walk::FoundEntry;
-use crate::error::{RepoError, Result};
+use crate::error::Result;
 use crate::format::TreeNodeKind;
 
 pub(super) struct TrackerPass<'a> {
@@ -86,9 +86,7 @@ impl<'a> TrackerPass<'a> {
 
     fn write_back(&mut self, inode: u64, step: Writeback) -> Tracked<()> {
         let Some((file, _)) = self.open(inode, Some(TreeNodeKind::File), OFlags::NOATIME)? else { return Ok(()) };
-        // This call can take an error that the program would have got, so it must fail the snapshot.
-        let failed = |error| RepoError::file("write the changes to the disk for", &self.tracker.path_of(inode), error);
-        Ok(sys::write_back(&file, step).map_err(failed)?)
+        Ok(sys::write_back(&file, step).map_err(|error| FileFault::LostWrite(self.tracker.path_of(inode), error))?)
     }
 
     fn examine(&mut self, inode: u64, cutoff: Cutoff, sink: &mut PieceSink<'_>) -> Tracked<()> {

@@ -20,7 +20,7 @@ use crate::capture::scratch::WorkFolder;
 use crate::job::{Job, Meter};
 
 /// While this file exists, nothing is tracked.
-const MISMATCH_FILE: &str = "tracking-mismatch";
+const FAULT_FILE: &str = "tracking-fault";
 
 /// A directory gets no tracker for a day after this many doubts without a snapshot that has used earlier marks.
 const DOUBTS_MAX: u32 = 4;
@@ -43,15 +43,15 @@ pub enum Tracking {
     },
     /// It needs tracking, but cannot have it.
     Impossible(TrackingObstacle),
-    /// A check on this machine has found a wrong copy.
-    Ended(Mismatch),
+    /// This machine has made a wrong copy, or its disk has lost a write.
+    Ended(TrackingFault),
 }
 
-/// A copy that a tracker took for right, and that was not.
+/// The reason for which a machine tracks nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mismatch {
-    /// The file with the wrong copy. It may belong to another directory.
-    pub file: String,
+pub struct TrackingFault {
+    /// A sentence that names a file, which may belong to another directory.
+    pub text: String,
     /// The snapshots of this directory are doubtful from this time on, if it had a tracker.
     pub doubtful_since: Option<SystemTime>,
     /// Tracking begins again when this file is deleted.
@@ -59,8 +59,8 @@ pub struct Mismatch {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct MismatchNote {
-    file: String,
+struct FaultNote {
+    text: String,
     /// By the work folder.
     doubtful_since: BTreeMap<PathBuf, SystemTime>,
 }
@@ -98,27 +98,8 @@ struct TrackerHistory {
     used_at: Option<Instant>,
 }
 
-impl TrackerHistory {
-    /// Notes why a tracker has ended.
-    fn add(&mut self, lapse: Lapse) -> Setback {
-        match lapse {
-            Lapse::Failed(error) => return Setback::Failed(error),
-            Lapse::Obstacle(obstacle) => self.obstacle = Some((obstacle, Instant::now() + OBSTACLE_REST)),
-            Lapse::Doubt(doubt) => {
-                tracing::info!(%doubt, "the next snapshot of a volume reads all its files");
-                self.doubts += 1;
-                self.doubts_in_a_row += 1;
-                if self.doubts_in_a_row >= DOUBTS_MAX {
-                    self.obstacle = Some((TrackingObstacle::Doubts(doubt), Instant::now() + DOUBTS_REST));
-                }
-            }
-        }
-        Setback::Replan
-    }
-}
-
 impl Trackers {
-    /// Returns trackers that begin when a directory needs them. They note a mismatch in `folder`.
+    /// Returns trackers that begin when a directory needs them. They note a fault in `folder`.
     pub fn new(folder: PathBuf) -> Self {
         Self::create(folder, false)
     }
@@ -129,16 +110,16 @@ impl Trackers {
     }
 
     fn create(mut note: PathBuf, is_eager: bool) -> Self {
-        note.push(MISMATCH_FILE);
+        note.push(FAULT_FILE);
         let (unsaved_note, traces, slots) = Default::default();
         Self(Arc::new(SharedTrackers { note, unsaved_note, is_eager, traces, slots }))
     }
 
     /// Returns the state of the directory with this work folder.
     pub fn status(&self, work: &Path) -> Tracking {
-        if let Some(MismatchNote { file, doubtful_since }) = self.mismatch() {
+        if let Some(FaultNote { text, doubtful_since }) = self.fault() {
             let doubtful_since = doubtful_since.get(work).copied();
-            return Tracking::Ended(Mismatch { file, doubtful_since, note: self.0.note.clone() });
+            return Tracking::Ended(TrackingFault { text, doubtful_since, note: self.0.note.clone() });
         }
         let Some(slot) = self.0.slots.lock().get(work).cloned() else { return Tracking::Unneeded };
         match &*slot.history.lock() {
@@ -166,38 +147,52 @@ impl Trackers {
         std::mem::replace(&mut *slot.check.lock(), job.cancellation()).cancel();
         let mut held = slot.tracker.lock();
         let Some(tracker) = &mut *held else { return };
-        match tracker.check(job, self.0.is_eager) {
-            Ok(None) => slot.history.lock().clean_until = Some(tracker.checks.clean_until),
-            Ok(Some(file)) => {
-                drop(held);
-                self.end_all(&file);
-            }
-            Err(Lapse::Failed(error)) => tracing::debug!(%error, "the check of a tracker has ended early"),
-            Err(lapse) => {
-                *held = None;
-                slot.history.lock().add(lapse);
-            }
+        let result = tracker.check(job, self.0.is_eager);
+        slot.history.lock().clean_until = Some(tracker.checks.clean_until);
+        match result.map_err(|lapse| self.note_lapse(slot, lapse)) {
+            Err(Setback::Replan) => *held = None,
+            Err(Setback::Failed(error)) if job.check().is_ok() => tracing::warn!(%error, "a tracker cannot be checked"),
+            _ => {}
         }
     }
 
-    fn end_all(&self, file: &Path) {
-        let slots = std::mem::take(&mut *self.0.slots.lock());
-        let mut note = self.mismatch().unwrap_or_default();
-        note.file = file.display().to_string();
-        for (work, slot) in slots {
-            slot.check.lock().cancel();
-            note.doubtful_since.extend(slot.history.lock().clean_until.map(|time| (work, time)));
+    /// Notes why the work of a tracker has failed. `Replan` means that the tracker must end.
+    fn note_lapse(&self, slot: &TrackerSlot, lapse: Lapse) -> Setback {
+        match lapse {
+            Lapse::Failed(error) => return Setback::Failed(error),
+            Lapse::Fault(fault) => self.end_all(fault.to_string()),
+            Lapse::Obstacle(obstacle) => {
+                slot.history.lock().obstacle = Some((obstacle, Instant::now() + OBSTACLE_REST))
+            }
+            Lapse::Doubt(doubt) => {
+                tracing::info!(%doubt, "the next snapshot of a volume reads all its files");
+                let mut history = slot.history.lock();
+                history.doubts += 1;
+                history.doubts_in_a_row += 1;
+                if history.doubts_in_a_row >= DOUBTS_MAX {
+                    history.obstacle = Some((TrackingObstacle::Doubts(doubt), Instant::now() + DOUBTS_REST));
+                }
+            }
         }
-        tracing::error!(file = note.file, "a snapshot has a wrong copy of a file, so this node tracks no writes");
+        Setback::Replan
+    }
+
+    fn end_all(&self, text: String) {
+        tracing::error!(fault = text, "this node tracks no further writes");
+        let slots = std::mem::take(&mut *self.0.slots.lock());
+        let mut note = FaultNote { text, ..self.fault().unwrap_or_default() };
+        let clean_until = |(work, slot): (PathBuf, Arc<TrackerSlot>)| Some((work, slot.history.lock().clean_until?));
+        note.doubtful_since.extend(slots.into_iter().filter_map(clean_until));
         let json = serde_json::to_vec(&note).unwrap_or_default();
         if fs::write(&self.0.note, &json).and_then(|()| fs::File::open(&self.0.note)?.sync_all()).is_err() {
             *self.0.unsaved_note.lock() = Some(json);
         }
     }
 
-    fn mismatch(&self) -> Option<MismatchNote> {
+    fn fault(&self) -> Option<FaultNote> {
         let json = self.0.unsaved_note.lock().clone().or_else(|| fs::read(&self.0.note).ok())?;
-        Some(serde_json::from_slice(&json).unwrap_or_default())
+        let unreadable = |_| FaultNote { text: "the node has noted a fault".to_owned(), ..FaultNote::default() };
+        Some(serde_json::from_slice(&json).unwrap_or_else(unreadable))
     }
 
     fn trace_of(&self, filesystem: &TracedFilesystem) -> io::Result<Arc<DiskTrace>> {
@@ -248,7 +243,7 @@ impl TrackerLease {
 
     fn may_start(&self) -> bool {
         let is_resting = self.slot.history.lock().obstacle.as_ref().is_some_and(|(_, until)| self.taken_at < *until);
-        !self.is_tracked() && !is_resting && self.trackers.mismatch().is_none()
+        !self.is_tracked() && !is_resting && self.trackers.fault().is_none()
     }
 
     /// Returns whether the directory needs a tracker that it lacks, and may try to start one.
@@ -261,8 +256,8 @@ impl TrackerLease {
     pub(in crate::capture) fn start(&mut self, root: &CapturedFolder, work: &WorkFolder) -> Result<(), Setback> {
         if self.may_start() {
             let started = Tracker::start(root, work, |filesystem| self.trackers.trace_of(filesystem));
+            let tracker = self.tracker.insert(started.map_err(|lapse| self.trackers.note_lapse(&self.slot, lapse))?);
             let mut history = self.slot.history.lock();
-            let tracker = self.tracker.insert(started.map_err(|lapse| history.add(lapse))?);
             history.clean_until.get_or_insert(tracker.checks.clean_until);
             history.obstacle = None;
             tracing::info!(path = ?root.path, "the writes to a volume are tracked from now on");
@@ -270,11 +265,11 @@ impl TrackerLease {
         Ok(())
     }
 
-    /// Does a step with the tracker. A lapse ends the tracker, and so does a mismatch in any other one.
+    /// Does a step with the tracker. A lapse ends the tracker, and so does a fault in any other one.
     pub(in crate::capture) fn step<T>(&mut self, step: impl FnOnce(&mut Tracker) -> Tracked<T>) -> Result<T, Setback> {
         let result = step(self.tracker.as_mut().ok_or(Setback::Replan)?);
-        let mut result = result.map_err(|lapse| self.slot.history.lock().add(lapse));
-        if result.is_ok() && self.trackers.mismatch().is_some() {
+        let mut result = result.map_err(|lapse| self.trackers.note_lapse(&self.slot, lapse));
+        if result.is_ok() && self.trackers.fault().is_some() {
             result = Err(Setback::Replan);
         }
         if matches!(result, Err(Setback::Replan)) {
