@@ -190,6 +190,21 @@ async fn each_doubt_leads_to_a_whole_read() {
 }
 
 #[tokio::test]
+async fn other_writes_hide_no_gap_in_the_trace() {
+    let Some(it) = TrackedBed::new("ext4", Trackers::eager).await else { return };
+    it.bed.write("table", 1 << 20);
+    it.snapshot().await;
+    it.in_trace("echo 0 > tracing_on; echo row | dd of=$OLDPWD/data/table conv=notrunc,fsync; echo 1 > tracing_on");
+    let script = "import os, time
+file = os.open('other', os.O_WRONLY | os.O_CREAT | os.O_DSYNC)
+while os.pwrite(file, bytes(8192), 0): time.sleep(0.002)";
+    let _writer = Running(Command::new("python3").args(["-c", script]).current_dir(it.bed.path("")).spawn().unwrap());
+    wait_until("the other writes have begun", || it.bed.path("other").exists());
+    it.snapshot().await;
+    assert_eq!(it.status(), Tracking::Active { doubts: 1 });
+}
+
+#[tokio::test]
 async fn missed_write_ends_the_tracking_until_its_note_is_deleted() {
     let Some(it) = TrackedBed::new("ext4", Trackers::eager).await else { return };
     it.bed.write("table", 10 << 20);

@@ -17,7 +17,7 @@ use super::disk::TracedFilesystem;
 use super::extents::ExtentMap;
 use super::lapse::{Doubt, Tracked, TrackingObstacle};
 use super::trace::{BLOCK_BYTES, DiskTrace, Written};
-use crate::capture::direct::AlignedBuffer;
+use crate::capture::direct::{ALIGNMENT, AlignedBuffer};
 
 /// Beyond this many generations, the oldest two become one. Some pieces are then read once more.
 const GENERATIONS_MAX: usize = 64;
@@ -25,6 +25,9 @@ const GENERATIONS_MAX: usize = 64;
 /// The tries to reach the counter of the disk: in a pass, which may be a pause, and in about two seconds after it.
 const QUICK_TRIES: u32 = 8;
 const PATIENT_TRIES: u32 = 5_000;
+
+/// A striped or thin device splits a write of this size, and then reports only its last part.
+const PROBE_BYTES: usize = 1 << 20;
 
 pub(super) struct WriteMarks {
     trace: Arc<DiskTrace>,
@@ -51,7 +54,8 @@ impl WriteMarks {
         marks.cut().map_err(|_| TrackingObstacle::Probe)?;
         let seen = marks.written_since(0, 0, &map);
         let is_seen = |offset| seen.iter().any(|range| range.contains(&offset));
-        if is_seen(0) && is_seen(BLOCK_BYTES - 1) { Ok(marks) } else { Err(TrackingObstacle::Probe.into()) }
+        let is_whole = (0..PROBE_BYTES as u64).step_by(ALIGNMENT).all(is_seen);
+        if is_whole { Ok(marks) } else { Err(TrackingObstacle::Probe.into()) }
     }
 
     /// Begins a generation with all writes that have finished since the last one.
@@ -103,12 +107,12 @@ impl WriteMarks {
     }
 }
 
-/// Writes one block to a file without a name, and returns its map.
+/// Writes to a file without a name, and returns its map.
 fn write_probe(folder: &File) -> io::Result<ExtentMap> {
     let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::DIRECT | OFlags::CLOEXEC;
     let file = File::from(openat(folder, ".", flags, Mode::RUSR)?);
-    let mut block = AlignedBuffer::new(BLOCK_BYTES.try_into().map_err(io::Error::other)?);
+    let mut block = AlignedBuffer::new(PROBE_BYTES);
     block.fill(1);
     file.write_all_at(&block, 0)?;
-    ExtentMap::of(&file, BLOCK_BYTES)
+    ExtentMap::of(&file, PROBE_BYTES as u64)
 }

@@ -24,7 +24,8 @@ use crate::format::random;
 /// The unit of the marks.
 pub(super) const BLOCK_BYTES: u64 = 4096;
 
-/// The buffers of all processors. An event needs about 50 bytes, so a daemon can be late by 300,000 writes.
+/// The buffers of all processors, and the limits for each. An event needs about 50 bytes, so one buffer holds 10,000
+/// to 80,000 writes.
 const BUFFER_KIB: usize = 16 << 10;
 const PROCESSOR_KIB_MIN: usize = 512;
 const PROCESSOR_KIB_MAX: usize = 4 << 10;
@@ -57,7 +58,9 @@ impl TraceEvent {
         if name.starts_with("block_") {
             let (before, after) = fields.split_once(" + ")?;
             let sector: u64 = before.rsplit(' ').next()?.parse().ok()?;
-            return Some(Self::Write(sector..sector.checked_add(after.split(' ').next()?.parse().ok()?)?));
+            // A command for the device itself, such as a query of SMART, has no sector.
+            let count = if sector == u64::MAX { 0 } else { after.split(' ').next()?.parse().ok()? };
+            return Some(Self::Write(if count == 0 { 0..0 } else { sector..sector.checked_add(count)? }));
         }
         let number = fields.split_once(" ino ")?.1.split_whitespace().next()?;
         number.strip_prefix("0x").map_or(number.parse(), |hex| u64::from_str_radix(hex, 16)).ok().map(Self::Shift)
@@ -79,6 +82,8 @@ struct TraceReader {
     line: String,
     /// The value that the counter of the disk has if all its writes were traced.
     sectors: u64,
+    /// The sectors by which the trace was ahead of the counter at the last look.
+    lead: u64,
     consumers: Vec<Weak<Mutex<Written>>>,
 }
 
@@ -98,7 +103,8 @@ impl DiskTrace {
         instance.set(&format!("events/block/{}/enable", disk.event), "1")?;
         let pipe = BufReader::new(instance.open("trace_pipe", OFlags::NONBLOCK)?);
         let sectors = disk.written_sectors()?;
-        let reader = TraceReader { pipe, _buffers: buffers, line: String::new(), sectors, consumers: Vec::new() };
+        let reader =
+            TraceReader { pipe, _buffers: buffers, line: String::new(), sectors, lead: 0, consumers: Vec::new() };
         let trace = Arc::new(Self { disk, reader: Mutex::new(Ok(reader)), instance });
         keep_draining(&trace, |trace| trace.with_reader(TraceReader::drain))?;
         Ok(trace)
@@ -176,10 +182,12 @@ impl TraceReader {
     fn reaches_counter(&mut self, disk: &TracedDisk) -> io::Result<bool> {
         self.drain()?;
         let counted = disk.written_sectors()?;
-        // A lead of the trace would hide later losses.
-        self.sectors = self.sectors.min(counted);
-        self.drain()?;
-        Ok(self.sectors >= counted)
+        // Another drain here would let later writes fill the gap of a lost one.
+        let Some(lead) = self.sectors.checked_sub(counted) else { return Ok(false) };
+        // A lasting lead would hide later losses. A single one can be a write that the disk is about to count.
+        let lasting = lead.min(self.lead);
+        (self.sectors, self.lead) = (self.sectors - lasting, lead - lasting);
+        Ok(true)
     }
 }
 
@@ -250,6 +258,7 @@ mod tests {
             ("block_rq_complete: 8,0 WS () 2048 + 16 [0]\n", Some(TraceEvent::Write(2048..2064))),
             ("block_rq_complete: 7,3 NS () 8 + 8 be,0,4 [0]\n", Some(TraceEvent::Write(8..16))),
             ("block_bio_complete: 253,0 FWS 96 + 8 [-5]\n", Some(TraceEvent::Write(96..104))),
+            ("block_rq_complete: 8,0 N () 18446744073709551615 + 1 [0]\n", Some(TraceEvent::Write(0..0))),
             ("ext4_collapse_range: dev 7,0 ino 12 offset 4096 len 8192\n", Some(TraceEvent::Shift(12))),
             ("xfs_insert_file_space: dev 7:0 ino 0x83\n", Some(TraceEvent::Shift(0x83))),
             ("CPU:1 [LOST 4711 EVENTS]\n", None),
