@@ -263,6 +263,17 @@ async fn tracking_begins_when_the_busy_files_outgrow_the_comparison() {
 }
 
 #[tokio::test]
+async fn tracker_cuts_a_huge_volume_like_the_comparison() {
+    let Some(it) = TrackedBed::new("ext4", Trackers::eager).await else { return };
+    it.bed.sh("mkdir data/a data/c");
+    it.bed.write("c/late", 2 << 20);
+    it.bed.sh("truncate -s 65G data/b");
+    it.bed.write("a/early", 2 << 20);
+    it.bed.snapshot().await.unwrap();
+    assert_eq!(it.capture(scripted(|_| Ok(())), &Meter::default()).await.unwrap().added_bytes, 0);
+}
+
+#[tokio::test]
 async fn tracking_begins_for_many_files() {
     let Some(it) = TrackedBed::new("ext4", Trackers::new).await else { return };
     it.bed.sh("cd data; seq 10001 | xargs touch");

@@ -112,7 +112,7 @@ impl FileIndex {
 
     /// Forgets all about an inode but its own names. Returns the inodes that were in it.
     pub(super) fn remove(&mut self, inode: u64) -> Tracked<Vec<u64>> {
-        self.bytes -= self.record(inode)?.map_or(0, |record| record.node.size);
+        self.bytes = self.bytes.saturating_sub(self.record(inode)?.map_or(0, |record| record.node.size));
         self.drop_trees_above(inode)?;
         let children = self.children(inode)?;
         for (name, _) in &children {

@@ -1,7 +1,7 @@
 //! The first half of a pass: brings the names in the index up to date, and finds new inodes.
 
+use std::collections::BTreeSet;
 use std::fs::File;
-use std::io;
 use std::mem::take;
 use std::os::unix::fs::MetadataExt;
 
@@ -14,17 +14,22 @@ use super::pass::TrackerPass;
 use super::sys::InodeHandle;
 use super::tracker::Tracker;
 use crate::capture::catalog::FileVersion;
-use crate::capture::upload::SMALL_PIECE_BYTES;
+use crate::capture::upload::piece_bytes;
 use crate::capture::walk::kind_of;
 use crate::format::{JsonTime, TreeNode, TreeNodeKind};
 
+/// Deeper directories are listed afterwards.
+const OPEN_FOLDERS_MAX: usize = 32;
+
 impl Tracker {
-    /// Gives an inode an empty record, which the pass fills.
-    pub(super) fn discover(&mut self, handle: InodeHandle, kind: TreeNodeKind) -> Tracked<()> {
+    /// Gives an inode a record without data, which the pass fills.
+    pub(super) fn discover(&mut self, handle: InodeHandle, kind: TreeNodeKind, size: u64) -> Tracked<()> {
         let InodeHandle { number, generation } = handle;
-        let node = TreeNode::new(kind, 0, JsonTime::default());
-        let record =
-            InodeRecord { generation, piece_bytes: SMALL_PIECE_BYTES, stamp: 0, examined: self.marks.newest, node };
+        let mut node = TreeNode::new(kind, 0, JsonTime::default());
+        node.size = size;
+        self.index.bytes = self.index.bytes.saturating_add(size);
+        let piece_bytes = piece_bytes(self.index.bytes);
+        let record = InodeRecord { generation, piece_bytes, stamp: 0, examined: self.marks.newest, node };
         self.index.put_record(number, &record)?;
         self.backlog.inodes.insert(number);
         if kind == TreeNodeKind::Dir {
@@ -67,10 +72,7 @@ impl TrackerPass<'_> {
             self.tracker.backlog.names.remove(&(folder, name));
         }
         while let Some(folder) = self.tracker.backlog.folders.min() {
-            if let Some(file) = self.open_folder(folder)? {
-                self.list(folder, &file)?;
-            }
-            self.tracker.backlog.folders.remove(folder);
+            self.list(folder, 0)?;
         }
         Ok(())
     }
@@ -81,20 +83,29 @@ impl TrackerPass<'_> {
         Ok(self.open(folder, Some(TreeNodeKind::Dir), OFlags::NOATIME)?.map(|(file, _)| file))
     }
 
-    fn list(&mut self, folder: u64, file: &File) -> Tracked<()> {
-        self.tracker.watch.add_folder(file).map_err(TrackingObstacle::of_call("watch its files"))?;
-        let mut names = Vec::from_iter(self.tracker.index.children(folder)?.into_iter().map(|(name, _)| name));
-        let read = |names: &mut Vec<Vec<u8>>| -> io::Result<()> {
-            Dir::new(file.try_clone()?)?.try_for_each(|entry| Ok(names.push(entry?.file_name().to_bytes().into())))
-        };
-        read(&mut names).map_err(|error| self.tracker.failure(folder, error))?;
-        names.retain(|name| name != b"." && name != b"..");
-        names.sort_unstable();
-        names.dedup();
-        names.iter().try_for_each(|name| self.update_name(folder, file, name))
+    /// Looks at all names of a directory. It descends in their order, like the walk of an untracked directory, because
+    /// this order decides which files get large pieces. Other pieces would have to be uploaded again.
+    fn list(&mut self, folder: u64, depth: usize) -> Tracked<()> {
+        if let Some(file) = self.open_folder(folder)? {
+            self.tracker.watch.add_folder(&file).map_err(TrackingObstacle::of_call("watch its files"))?;
+            let mut names = BTreeSet::from_iter(self.tracker.index.children(folder)?.into_iter().map(|(name, _)| name));
+            let entries = Dir::read_from(&file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+            let entries = entries.map_err(|error| self.tracker.failure(folder, error))?;
+            names.extend(entries.into_iter().map(|entry| entry.file_name().to_bytes().to_vec()));
+            for name in names.iter().filter(|name| !matches!(&name[..], b"." | b"..")) {
+                if let Some(child) = self.update_name(folder, &file, name)?
+                    && depth < OPEN_FOLDERS_MAX
+                    && self.tracker.backlog.folders.contains(child)
+                {
+                    self.list(child, depth + 1)?;
+                }
+            }
+        }
+        self.tracker.backlog.folders.remove(folder);
+        Ok(())
     }
 
-    fn update_name(&mut self, folder: u64, file: &File, name: &[u8]) -> Tracked<()> {
+    fn update_name(&mut self, folder: u64, file: &File, name: &[u8]) -> Tracked<Option<u64>> {
         (self.check)()?;
         let inode = match openat(file, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
             _ if self.tracker.skipped.contains(&(folder, name.to_vec())) => None,
@@ -105,7 +116,7 @@ impl TrackerPass<'_> {
             self.tracker.unlinked.insert(former);
             self.tracker.backlog.inodes.insert(former);
         }
-        Ok(())
+        Ok(inode)
     }
 
     /// Returns the inode of an entry, unless snapshots skip its kind. Adds it to the backlog if it may have changed.
@@ -128,7 +139,7 @@ impl TrackerPass<'_> {
                 if record.is_some() {
                     tracker.forget(handle.number)?;
                 }
-                tracker.discover(handle, kind_of(&metadata))?;
+                tracker.discover(handle, kind_of(&metadata), if metadata.is_file() { metadata.len() } else { 0 })?;
             }
         }
         Ok(Some(handle.number))

@@ -104,9 +104,7 @@ impl<'a> TrackerPass<'a> {
             return tracker.index.put_record(inode, &record);
         }
         record.node.size = entry.metadata.len();
-        if earlier.node.size == 0 {
-            record.piece_bytes = piece_bytes(tracker.index.bytes.saturating_add(record.node.size));
-        }
+        record.piece_bytes = earlier.piece_bytes.max(piece_bytes(record.node.size));
         let file = entry.open().map_err(|error| tracker.failure(inode, error))?;
         if entry.metadata.nlink() > 1 {
             tracker.watch.add_file(&file).map_err(TrackingObstacle::of_call("watch its files"))?;
@@ -136,8 +134,9 @@ impl Tracker {
             // The last piece has another length.
             changed.extend([size, earlier_size].map(|end| end.saturating_sub(1)..end));
         }
-        if record.node.links > 1 && earlier.node.links <= 1 {
-            // No event has told of writes through a new name outside the tree.
+        if record.piece_bytes != earlier.piece_bytes {
+            self.index.truncate(*inode, 0)?;
+            self.stale.remove(inode);
             changed.extend(map.ranges());
         }
         let mut stale: RoaringTreemap = self.stale.remove(inode).unwrap_or_default();
@@ -158,7 +157,7 @@ impl Tracker {
         if *map != earlier_map {
             self.index.put_map(*inode, map)?;
         }
-        self.index.bytes = self.index.bytes - earlier_size + size;
+        self.index.bytes = self.index.bytes.saturating_sub(earlier_size).saturating_add(size);
         self.index.put_record(*inode, record)
     }
 }

@@ -80,7 +80,7 @@ impl Tracker {
             skipped: BTreeSet::new(),
             checks: CheckPlan::new(),
         };
-        tracker.discover(handle, TreeNodeKind::Dir)?;
+        tracker.discover(handle, TreeNodeKind::Dir, 0)?;
         Ok(tracker)
     }
 
