@@ -24,8 +24,12 @@ const SWEEP_TIME: Duration = Duration::from_secs(22 * 3_600);
 /// This often, all names are listed and the changed files are read. It is a little less than an hour, so that an
 /// hourly schedule does not miss it.
 const REREAD_PERIOD: Duration = Duration::from_secs(55 * 60);
-/// If the changed files need longer than this, only the slices check them.
+/// If the changed files need the disk for longer than this, only the slices check them.
 const REREAD_TIME_MAX: Duration = Duration::from_secs(6 * 60);
+
+/// After each batch, the check rests this many times as long, so that the programs keep most of their disk.
+const REST_FACTOR: u32 = 3;
+const REST_MAX: Duration = Duration::from_millis(500);
 
 /// The waits before the passes that must explain a differing piece.
 const CONFIRMATIONS: [Duration; 4] =
@@ -190,6 +194,7 @@ impl TrackerPass<'_> {
             tracker.checks.speed.0 += piece.len() as u64;
         }
         tracker.checks.speed.1 += start.elapsed();
+        thread::sleep(REST_MAX.min(start.elapsed() * REST_FACTOR));
         Ok(differing)
     }
 }
