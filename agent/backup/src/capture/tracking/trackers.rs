@@ -29,7 +29,7 @@ const DOUBTS_REST: Duration = Duration::from_secs(24 * 3_600);
 const OBSTACLE_REST: Duration = Duration::from_secs(30 * 60);
 
 /// A tracker ends if its directory gets no snapshot for this long.
-const UNUSED_MAX: Duration = Duration::from_secs(25 * 3_600);
+const UNUSED_MAX: Duration = Duration::from_secs(8 * 24 * 3_600);
 
 /// The state of the tracking of one directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,7 +136,7 @@ impl Trackers {
         let _ = Job::run(&Meter::default(), move |job| Ok(trackers.check_slot(&slot, &job))).await;
     }
 
-    /// Ends the trackers whose work folder is gone, or that no capture has used for a day.
+    /// Ends the trackers whose work folder is gone, or that no capture has used for more than a week.
     pub fn sweep(&self) {
         let is_used = |slot: &TrackerSlot| slot.history.lock().used_at.is_none_or(|time| time.elapsed() < UNUSED_MAX);
         let unused = Vec::from_iter(self.0.slots.lock().extract_if(.., |work, slot| !(work.exists() && is_used(slot))));
