@@ -7,6 +7,7 @@ use std::io;
 
 use roaring::RoaringTreemap;
 use rustix::fs::{AtFlags, CWD, Dir, Mode, StatxFlags, major, makedev, minor, statat, statx};
+use rustix::io::Errno;
 
 /// A child inherits files, and its parent may end before it is read. So new processes are listed up to this often.
 const LISTINGS_MAX: usize = 4;
@@ -19,9 +20,8 @@ pub(super) fn held_inodes(device: u64) -> io::Result<RoaringTreemap> {
         for entry in fs::read_dir("/proc")? {
             let pid = entry?.file_name().to_str().and_then(|name| name.parse::<u32>().ok());
             if let Some(pid) = pid.filter(|pid| seen.insert(*pid)) {
-                // A process that has ended has closed its files, which is an event.
-                let _ = add_open(pid, device, &mut held);
-                let _ = add_mapped(pid, device, &mut held);
+                unless_foreign(add_open(pid, device, &mut held))?;
+                unless_foreign(add_mapped(pid, device, &mut held))?;
             }
         }
         if seen.len() == known {
@@ -29,6 +29,14 @@ pub(super) fn held_inodes(device: u64) -> io::Result<RoaringTreemap> {
         }
     }
     Ok(held)
+}
+
+/// Ignores a process that has ended, because that is an event, and one that root may not see, because it is no task.
+fn unless_foreign(result: io::Result<()>) -> io::Result<()> {
+    match result.as_ref().map_err(Errno::from_io_error) {
+        Err(Some(Errno::NOENT | Errno::SRCH | Errno::ACCESS | Errno::PERM)) => Ok(()),
+        _ => result,
+    }
 }
 
 fn add_open(pid: u32, device: u64, held: &mut RoaringTreemap) -> io::Result<()> {

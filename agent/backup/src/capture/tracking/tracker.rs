@@ -124,7 +124,7 @@ impl Tracker {
     pub(super) fn find_open_files(&mut self) -> Tracked<()> {
         self.watch.move_to(&mut self.backlog)?;
         let held = self.open_root()?.metadata().and_then(|root| held_inodes(root.dev()));
-        self.backlog.open = held.map_err(TrackingObstacle::of_call("list the open files"))?;
+        self.backlog.open = held.map_err(|error| RepoError::local("list the open files", error))?;
         let entry = |path: &PathBuf| Some((path.parent()?.metadata().ok()?.ino(), path.file_name()?.as_bytes().into()));
         let skipped = BTreeSet::from_iter(self.root.skipped.iter().filter_map(entry));
         self.backlog.names.extend(skipped.symmetric_difference(&self.skipped).cloned());
