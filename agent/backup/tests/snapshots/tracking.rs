@@ -183,7 +183,7 @@ async fn each_doubt_leads_to_a_whole_read() {
         assert!(it.snapshot().await.read >= 1 << 20, "{script}");
         assert_eq!(it.status(), Tracking::Active { doubts });
     }
-    sh(&it.disk.path().join(".."), "umount disk; mount -o loop image disk");
+    sh(&it.disk.path().join(".."), "sync -f disk; umount disk; cp image copy; mount -o loop copy disk");
     it.bed.sh("echo changed 1<> data/table");
     assert_eq!(it.snapshot().await.read, 1 << 20);
     assert_eq!(it.status(), Tracking::Active { doubts: 3 });
@@ -287,7 +287,7 @@ async fn directory_that_cannot_be_tracked_is_compared() {
     for (script, obstacle) in [
         ("mount -t tmpfs none data", TrackingObstacle::Filesystem),
         ("mkdir data/inner; mount -t tmpfs none data/inner; seq 9 > data/inner/file", TrackingObstacle::InnerMount),
-        ("cd ../..; umount disk; tune2fs -o journal_data image; mount -o loop image disk", journal),
+        ("truncate -s 32M fs; mkfs.ext4 -q fs; tune2fs -o journal_data fs; mount -o loop fs data", journal),
     ] {
         let Some(it) = TrackedBed::new("ext4", Trackers::eager).await else { return };
         it.bed.sh(script);
