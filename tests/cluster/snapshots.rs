@@ -2,6 +2,7 @@
 
 mod defaults;
 mod handover;
+mod pace;
 mod undo;
 
 use std::fs;

@@ -10,7 +10,8 @@ use crate::layout::WebPage;
 use crate::problems;
 use crate::view::ClusterView;
 
-const COLUMNS: [&str; 8] = ["Volume", "Node", "Target", "State", "Last snapshot", "Size", "Pause", "Last check"];
+const COLUMNS: [&str; 9] =
+    ["Volume", "Node", "Target", "State", "Last snapshot", "Pace", "Size", "Pause", "Last check"];
 
 pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let (targets, volumes) = tokio::try_join!(view.backup_targets(), view.volume_backups())?;
@@ -35,7 +36,7 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
         (table(["Target", "Location", "State", "Swarm saved"], targets.iter().map(|it| target_row(it, &volumes))))
         h2 { "Volumes" }
         (unsaved)
-        (view.query.listing(COLUMNS, found, |(volume, status)| row(volume, status)))
+        (view.query.listing(COLUMNS, found, |(volume, status)| row(volume, status, &targets)))
     };
     Ok(WebPage::new("Backups", body))
 }
@@ -44,9 +45,25 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
 pub(super) fn last_snapshot(volume: &pb::ClusterVolume, backups: &[pb::VolumeBackup]) -> Html {
     let own = backups.iter().find(|it| it.is_protected() && it.volume == volume.name && it.node == volume.node);
     match own {
-        Some(backup) => html! { a href="/ui/backups" { (time_or_never(backup.saved_at().unwrap_or(0))) } },
+        Some(backup) => html! { a href="/ui/backups" { (last_or_first(backup, backup.saved_at().unwrap_or(0))) } },
         None => html! { @if !backups.is_empty() { small { "not scheduled" } } },
     }
+}
+
+/// Shows the time of a snapshot, or the progress of the first one.
+fn last_or_first(volume: &pb::VolumeBackup, saved_at: u64) -> Html {
+    match volume.first_read_bytes {
+        Some(bytes) => format!("the first one has read {}", size(bytes)).to_html(),
+        None => time_or_never(saved_at),
+    }
+}
+
+/// Describes the pace in one target. Beside other nodes, a bucket has only the hourly snapshots.
+fn pace(volume: &pb::VolumeBackup, status: &pb::RepositoryStatus, targets: &[pb::BackupTarget]) -> Option<String> {
+    let pace = volume.pace.as_ref()?;
+    let target = targets.iter().find(|it| it.name == status.target && it.is_active() && status.is_wanted())?;
+    let applies = target.is_nodes() || pace.is_for_recovery || !pace.schedule.is_empty();
+    Some(if applies { pace.to_string() } else { "every hour".to_owned() })
 }
 
 fn time_or_never(at_ms: u64) -> Html {
@@ -77,14 +94,15 @@ fn state(status: &pb::RepositoryStatus) -> Badge {
     }
 }
 
-fn row(volume: &pb::VolumeBackup, status: &pb::RepositoryStatus) -> [Html; 8] {
+fn row(volume: &pb::VolumeBackup, status: &pb::RepositoryStatus, targets: &[pb::BackupTarget]) -> [Html; 9] {
     let saved = Some(status).filter(|it| it.has_snapshot());
     [
         volume.volume.to_html(),
         volume.node_name.to_html(),
         status.target.to_html(),
         badge(state(status)),
-        time_or_never(status.saved_at),
+        last_or_first(volume, status.saved_at),
+        commas(pace(volume, status, targets)),
         commas(saved.map(|it| size(it.size_bytes))),
         commas(saved.map(|it| format!("{} ms", it.pause_ms))),
         time_or_never(status.checked_at),

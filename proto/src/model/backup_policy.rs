@@ -53,6 +53,8 @@ pub enum CaptureMode {
 pub struct BackupPolicy {
     /// The times of the snapshots, in UTC. `None`: the leader chooses them.
     pub schedule: Option<Cron>,
+    /// Whether the leader may restore the volume by itself, because its service has `recover_after`.
+    pub is_for_recovery: bool,
     /// The names of the targets. Empty: all targets.
     pub targets: Vec<String>,
     /// The snapshots that stay.
@@ -90,6 +92,7 @@ impl Default for BackupPolicy {
     fn default() -> Self {
         Self {
             schedule: None,
+            is_for_recovery: false,
             targets: Vec::new(),
             keep: Retention::STANDARD,
             max_pause: Duration::from_secs(10),

@@ -63,6 +63,7 @@ pub mod node;
 pub mod node_copy;
 pub mod object;
 pub mod one_off;
+pub mod pace;
 pub mod placement;
 pub mod recovery_key;
 pub mod redact;

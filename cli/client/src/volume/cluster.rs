@@ -25,6 +25,7 @@ static COLUMNS: [Column; 6] = [
     Column { header: "SIZE", field: "Size" },
     Column { header: "USERS", field: "Users" },
     Column { header: "LAST SNAPSHOT", field: "LastSnapshot" },
+    Column { header: "PACE", field: "Pace" },
 ];
 
 /// Returns whether the daemon is a manager that knows volumes on other nodes. It waits only briefly for a leader.
@@ -97,6 +98,9 @@ pub(super) async fn restore(daemon: &Daemon, node: Option<&str>, volume: String)
 }
 
 fn last_snapshot(backup: &pb::VolumeBackup) -> String {
+    if let Some(bytes) = backup.first_read_bytes {
+        return format!("the first one has read {}", decimal_size(bytes));
+    }
     let fails = |it: &pb::RepositoryStatus| it.is_wanted() && !(it.error.is_empty() && it.check_error.is_empty());
     let remark = match backup.protected_since {
         0 => " (no further ones)",
@@ -115,6 +119,7 @@ fn row(volume: &pb::ClusterVolume, backup: Option<&pb::VolumeBackup>) -> Row {
         "State": volume.state,
         "Size": volume.size_bytes.map_or_else(|| "N/A".to_owned(), decimal_size),
         "LastSnapshot": backup.map_or_else(|| "none".to_owned(), last_snapshot),
+        "Pace": backup.and_then(|it| it.pace.as_ref()).map_or_else(String::new, |pace| text(&pace.to_string())),
         "Users": text(&volume.users.join(",")),
     }))
 }

@@ -5,6 +5,7 @@ use skep_proto::model::data::source_text;
 use skep_proto::pb::{self, BackupTargetMode};
 
 use super::Finding;
+use super::pace::slow_pace;
 use crate::words::{Tone, duration, encode, quote};
 
 /// The first copy of the managers' state is missing after this time.
@@ -109,14 +110,23 @@ fn held_targets(volume: &pb::VolumeBackup) -> Vec<Finding> {
     held.map(finding).collect()
 }
 
-fn long_pause(volume: &pb::VolumeBackup, subject: &str, page: &str) -> Option<Finding> {
+/// Returns the last pause of a volume, if it is a problem of its own.
+pub(super) fn long_pause_ms(volume: &pb::VolumeBackup) -> Option<u64> {
     let newest = volume.repositories.iter().filter(|it| it.is_wanted()).max_by_key(|it| it.tried_at)?;
+    let breaks_promise = slow_pace(volume).is_some_and(|pace| pace.is_for_recovery);
+    (newest.has_long_pause && newest.error.is_empty() && !breaks_promise).then_some(newest.pause_ms)
+}
+
+fn long_pause(volume: &pb::VolumeBackup, subject: &str, page: &str) -> Option<Finding> {
+    let pause = duration(long_pause_ms(volume)?);
     let title = format!("The snapshots of {subject} interrupt its services");
-    let reason = format!("the last pause took {}, because of many or busy files", duration(newest.pause_ms));
+    let reason = match slow_pace(volume) {
+        Some(pace) => format!("the last pause took {pause}, and the volume gets a snapshot only {pace}"),
+        None => format!("the last pause took {pause}, because of many or busy files"),
+    };
     let advice =
         "use `tar_command` for a database or `mode: live` for other files, or accept it with a larger `max_pause`";
-    let finding = Finding::new(format!("pause/{}", volume.name), Tone::Warning, title, page.to_owned());
-    (newest.has_long_pause && newest.error.is_empty()).then(|| finding.because(&reason, advice))
+    Some(Finding::new(format!("pause/{}", volume.name), Tone::Warning, title, page.to_owned()).because(&reason, advice))
 }
 
 fn unprotected(data: &pb::VolumeBackup, has_target: bool) -> Finding {

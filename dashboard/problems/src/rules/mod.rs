@@ -18,6 +18,7 @@ mod finding;
 mod follow;
 mod lost_data;
 mod nodes;
+mod pace;
 mod routes;
 mod services;
 mod tracking;
@@ -59,9 +60,10 @@ pub fn list_problems(daemon: ApiLink) -> BoxFuture<'static, Result<pb::ProblemLi
         let (services, nodes) = tokio::try_join!(view.services(), view.nodes())?;
         let mut found = of_swarm(&view, &services, &nodes, EXPLAINED_MAX).await?;
         found.sort_by_key(|problem| problem.tone);
+        let notes = pace::notes(&view.volume_backups().await?);
         view.outage.get().cloned().map_or(Ok(()), Err)?;
         let problems = found.into_iter().map(Finding::into_message).collect();
-        Ok(pb::ProblemList { problems, notes: Vec::new() })
+        Ok(pb::ProblemList { problems, notes })
     })
 }
 

@@ -1,10 +1,8 @@
-//! The target `nodes`, which the leader adds at the second node, and the pace of snapshots on other nodes.
+//! The target `nodes`, which the leader adds at the second node.
 //!
 //! No user has asked for this target, so it must not be in the way. It rests while the swarm has one node,
 //! and it keeps no node from leaving. Its folder is not that of a target that a user adds, because the
 //! holders may still have repositories with another key there.
-
-use std::time::Duration;
 
 use skep_proto::model::backup::NODES;
 use skep_proto::model::{Cluster, Moment, Seed};
@@ -13,27 +11,6 @@ use skep_proto::pb::{self, BackupTargetMode};
 
 use super::targets;
 use skep_manager_state::store::{Change, State};
-
-/// Time between two snapshots on other nodes, while they are cheap.
-const PERIOD_MIN: Duration = Duration::from_secs(5 * 60);
-
-/// The time between two snapshots is at least this many times the duration of the last one. A job also waits
-/// for disks and for the leader, so it takes about 2 % of a processor at most.
-const WORK_FACTOR: u32 = 30;
-
-/// The same for the pause, which may so take a second in five minutes.
-const PAUSE_FACTOR: u32 = 300;
-
-/// Snapshots add at most this much in five minutes, because expired data stays for a day or two.
-const PERIOD_BYTES_MAX: u64 = 32 << 20;
-
-/// Returns the time after which other nodes get the next snapshot, unless the hourly one comes first.
-pub(super) fn period(status: &pb::RepositoryStatus) -> Duration {
-    let work = Duration::from_millis(status.work_ms).saturating_mul(WORK_FACTOR);
-    let pause = Duration::from_millis(status.pause_ms).saturating_mul(PAUSE_FACTOR);
-    let room = Duration::from_secs(status.added_bytes.saturating_mul(PERIOD_MIN.as_secs()) / PERIOD_BYTES_MAX);
-    PERIOD_MIN.max(work).max(pause).max(room)
-}
 
 /// Returns the changes that add, pause, resume or withdraw the target. `secret` must serve nothing else,
 /// because each draw of a seed reveals the others.

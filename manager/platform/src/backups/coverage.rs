@@ -46,11 +46,7 @@ pub(super) struct CoveredCopy<'a> {
 
 /// Returns the policy of a mount.
 pub(super) fn policy_at(spec: &ServiceSpec, path: &str) -> BackupPolicy {
-    let mut policy = spec.settings().policy(path);
-    if policy.schedule.is_none() && spec.settings().recover_after().is_some() {
-        policy.schedule = "@every 1m".parse().ok();
-    }
-    policy
+    BackupPolicy { is_for_recovery: spec.settings().recover_after().is_some(), ..spec.settings().policy(path) }
 }
 
 fn volume_at<'a>(spec: &'a ServiceSpec, path: &str) -> Option<&'a VolumeOptions> {

@@ -3,6 +3,7 @@
 //! - **Owns** the targets, one record for each copy of data, and the jobs (`state/src/store/backup_table.rs`).
 //! - **Input.** The claims of slots say which data exists, and the labels of services have the policies.
 //! - **Default.** The leader adds the target `nodes` by itself (`automatic.rs`).
+//! - **Pace.** Without a written schedule, the median cost of the last snapshots sets their period (`pace.rs`).
 //! - **One writer.** An active job is the lease on its repositories, and its node asks the leader before
 //!   each write. An object in the target names the swarm that may write, which fences a former swarm.
 //! - **A repository belongs to data, not to a name.** So a new, empty volume cannot displace the
@@ -43,6 +44,7 @@ mod jobs;
 mod losses;
 mod lost_copies;
 mod own_storage;
+mod pace;
 mod rebind;
 mod recovery;
 mod recovery_notes;
@@ -85,7 +87,7 @@ pub use service::{BackupAgentService, BackupService, HolderService, snapshot_bef
 pub(crate) use step_data::SNAPSHOT_WAIT_MAX;
 pub(crate) use step_data::StepData;
 pub use steps::{RestoreFacts, advance_jobs, after_report, cancel_restores, plan_restore, start_due_jobs};
-pub(crate) use unattended::{MANAGERS_MIN, recovery_outlook};
+pub(crate) use unattended::{MANAGERS_MIN, RecoveryOutlook};
 
 use skep_manager_state::store::ProposeError;
 

@@ -4,7 +4,7 @@ use skep_proto::model::repository::RepositoryState;
 use skep_proto::model::{FeatureLevel, Moment};
 use skep_proto::pb::{self, BackupJobKind as Kind};
 
-use super::{former_holders, retry};
+use super::{former_holders, pace, retry};
 use skep_manager_state::feature;
 use skep_manager_state::store::State;
 
@@ -33,6 +33,12 @@ pub(super) fn record_after(
         if !is_excused {
             result.store_in(status);
         }
+    }
+    // The first snapshot reads everything, so it says nothing about the next.
+    let has_saved = job.kind() == Kind::Snapshot && record.saved_at() != stored.saved_at();
+    if has_saved && stored.has_snapshot() && state.feature_level() >= feature::NEWEST {
+        let work_ms = now.0.saturating_sub(job.started_at);
+        pace::note_cost(&mut record, pb::SnapshotCost { work_ms, pause_ms: job.pause_ms });
     }
     (record != *stored).then_some(record)
 }

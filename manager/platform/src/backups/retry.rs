@@ -12,8 +12,8 @@ use skep_proto::model::repository::RepositoryState;
 use skep_proto::model::{Moment, NodeId, NodeState};
 use skep_proto::pb;
 
-use super::automatic;
 use super::coverage::CoveredCopy;
+use super::pace;
 use skep_manager_state::store::State;
 
 /// Delay after the first failure. It grows fourfold, up to the period that the cost of the attempt allows.
@@ -21,6 +21,13 @@ const RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// The longest delay after a failure that has nothing to do with the pause.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
+
+/// The delay may grow to this many times the duration of the attempt. Its work was in vain, so it counts more than
+/// in the pace.
+const WORK_FACTOR: u32 = 30;
+
+/// The same for its pause.
+const PAUSE_FACTOR: u32 = 300;
 
 /// After this many failures in a row, their cause is not a passing one.
 pub(super) const FAILURES_LASTING: u32 = 3;
@@ -64,10 +71,15 @@ pub(super) fn is_due(status: &pb::RepositoryStatus, policy: &BackupPolicy, now: 
         return true;
     }
     let scheduled = policy.next_after(tried_at);
-    let affordable = automatic::period(status).min(RETRY_DELAY_MAX);
+    let work = Duration::from_millis(status.work_ms).saturating_mul(WORK_FACTOR);
+    let pause = Duration::from_millis(status.pause_ms).saturating_mul(PAUSE_FACTOR);
+    let affordable = work.max(pause).clamp(pace::intended_period(policy), RETRY_DELAY_MAX);
     let growth = 4_u32.pow(status.failures.saturating_sub(1).min(5));
     let due_at = match LastAttempt::of(status, policy) {
         LastAttempt::Overran if status.failures >= FAILURES_LASTING => scheduled.max(tried_at + OVERRUN_DELAY),
+        LastAttempt::Overran if policy.is_for_recovery && policy.schedule.is_none() => {
+            tried_at + pace::intended_period(policy)
+        }
         LastAttempt::Succeeded | LastAttempt::Overran => scheduled,
         LastAttempt::Declined => {
             // Each attempt uploads changes that no snapshot keeps.
@@ -98,7 +110,8 @@ pub(super) fn has_met_outage(state: &State, job: &pb::BackupJob, repository: &pb
 pub(super) fn show_outage(state: &State, copy: &CoveredCopy<'_>, status: &mut pb::RepositoryStatus, now: Moment) {
     let node = state.node(copy.last_node(state)).filter(|node| node.status.state == NodeState::Down);
     let Some(node) = node else { return };
-    if status.error.is_empty() && is_due(status, &copy.policy, now) {
+    let is_overdue = (1..=now.0).contains(&status.overdue_at);
+    if status.error.is_empty() && (is_overdue || is_due(status, &copy.policy, now)) {
         let name = &node.description.hostname;
         status.error = format!("node {name} is down");
         status.advice = format!("start node {name}; the snapshot then follows by itself");

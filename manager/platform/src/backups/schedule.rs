@@ -14,7 +14,7 @@ use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, update_rec
 use super::jobs::{ended, job_repository, new_job, put};
 use super::retry::{self, FAILURES_LASTING, OVERRUN_DELAY, is_due};
 use super::run::TRANSACTIONS_MAX;
-use super::{SnapshotError, automatic, holders, host_paths, lost_copies, retention, safety};
+use super::{SnapshotError, holders, host_paths, lost_copies, pace, retention, safety};
 use skep_manager_state::store::{Change, State};
 
 /// A node gets no scheduled job while it has this many. The volume that has waited longest is next.
@@ -97,6 +97,13 @@ impl Member<'_> {
             || state.volume_moves().any(|it| it.holds_users() && it.volumes.contains(&self.record.source))
     }
 
+    /// Returns whether the schedule, a retry or the pace asks for a snapshot in a target.
+    fn is_due(self, state: &State, status: &pb::RepositoryStatus, now: Moment) -> bool {
+        let policy = &self.copy.policy;
+        let is_paced = |target| pace::is_due(self.record, target, policy, now) && self.copy.node(state).is_some();
+        is_due(status, policy, now) || state.backup_target(&status.target).is_some_and(is_paced)
+    }
+
     /// Returns whether a live task of the copy's slot passes a test.
     fn has_task(self, state: &State, test: impl Fn(&Task) -> bool) -> bool {
         let Some(service) = state.claimant(&self.copy.claim) else { return false };
@@ -124,7 +131,8 @@ fn due_job(
     seed: &mut Seed,
 ) -> Option<pb::BackupJob> {
     let mut targets = BTreeSet::new();
-    for Member { copy, record } in group {
+    for &member in group {
+        let Member { copy, record } = member;
         for status in wanted(record) {
             let target = state.backup_target(&status.target);
             if target.is_some_and(|it| !it.is_active()) {
@@ -140,8 +148,8 @@ fn due_job(
             }
             let is_due = match target {
                 _ if retry::is_down(state, copy.last_node(state)) => false,
-                Some(target) if target.is_nodes() => is_due_on_nodes(state, group, copy, status, now),
-                _ => is_due(status, &copy.policy, now),
+                Some(target) if target.is_nodes() => is_due_on_nodes(state, group, member, status, now),
+                _ => member.is_due(state, status, now),
             };
             if is_due {
                 targets.insert(status.target.as_str());
@@ -171,10 +179,11 @@ fn is_check_due(status: &pb::RepositoryStatus, period: Duration, now: Moment) ->
 fn is_due_on_nodes(
     state: &State,
     group: &[Member<'_>],
-    copy: &CoveredCopy<'_>,
+    member: Member<'_>,
     status: &pb::RepositoryStatus,
     now: Moment,
 ) -> bool {
+    let copy = member.copy;
     let node = copy.node(state);
     if node.is_some_and(|it| holders::is_awaited(state, it, &status.holder, now)) {
         return false;
@@ -187,13 +196,7 @@ fn is_due_on_nodes(
     if partners.any(|partner| partner.has_failures() && !lacks_room(partner, now)) {
         return false;
     }
-    if is_due(status, &copy.policy, now) {
-        return true;
-    }
-    let Some(node) = node else { return false };
-    let is_frequent = copy.policy.schedule.is_none();
-    let has_period_passed = is_frequent && now.since(Moment(status.saved_at)) >= automatic::period(status);
-    has_period_passed || holders::must_change(state, node, &status.holder, now)
+    member.is_due(state, status, now) || node.is_some_and(|it| holders::must_change(state, it, &status.holder, now))
 }
 
 /// Returns whether a volume rests for which no holder has ever had room. It would fill their disks again and again.
@@ -203,13 +206,16 @@ fn lacks_room(status: &pb::RepositoryStatus, now: Moment) -> bool {
 }
 
 /// Returns the time at which a repository has missed two runs.
-pub(super) fn overdue_at(status: &pb::RepositoryStatus, policy: &BackupPolicy) -> Moment {
-    overdue_after(Moment(status.saved_at.max(status.wanted_since)), policy)
+pub(super) fn overdue_at(record: &pb::VolumeBackup, status: &pb::RepositoryStatus, policy: &BackupPolicy) -> Moment {
+    overdue_after(Moment(status.saved_at.max(status.wanted_since)), record, policy)
 }
 
-/// Returns the time at which two runs after a snapshot are missed.
-pub(super) fn overdue_after(saved: Moment, policy: &BackupPolicy) -> Moment {
-    policy.next_after(policy.next_after(saved)) + OVERDUE_GRACE
+/// Returns the time at which two runs after a snapshot are missed. The pace counts only if a recovery relies on it.
+pub(super) fn overdue_after(saved: Moment, record: &pb::VolumeBackup, policy: &BackupPolicy) -> Moment {
+    let pace = pace::of(record, policy);
+    let missed_at =
+        if pace.is_for_recovery { saved + pace.period() * 2 } else { policy.next_after(policy.next_after(saved)) };
+    missed_at + OVERDUE_GRACE
 }
 
 /// Why no node can take the snapshot of a copy.

@@ -4,6 +4,7 @@ mod automatic;
 mod causes;
 mod damage;
 mod handover;
+mod pace;
 mod recovery;
 mod retry;
 mod scripts;

@@ -19,6 +19,7 @@ use skep_proto::model::{Availability, DownCause, Moment, Node, NodeState, Servic
 use skep_proto::pb::{self, BackupFailure};
 
 use super::coverage::{covered, is_coverable, policy_at};
+use super::pace;
 use super::rebind::is_dispensable;
 use super::recovery::{LostNode, RecoveryPlan, longest_fence};
 use super::schedule::overdue_after;
@@ -206,17 +207,18 @@ impl<'a> LostStack<'a> {
     fn missing_snapshot(&self, state: &State) -> Option<Hold> {
         let copies = covered(state);
         self.claims.iter().filter(|it| !is_dispensable(state, it)).find_map(|claim| {
-            let saved = claim.mark.id.and_then(|id| Some((copies.get(&id)?, state.backup_of_data(id)?.saved_at()?)));
-            match saved {
-                Some((copy, at)) => self.staleness(&claim.source, Moment(at), &copy.policy),
+            let known = claim.mark.id.and_then(|id| copies.get(&id).zip(state.backup_of_data(id)));
+            match known.and_then(|(copy, record)| Some((copy, record, record.saved_at()?))) {
+                Some((copy, record, at)) => self.staleness(record, Moment(at), &copy.policy),
                 None => Some(Hold::Unsaved(source_text(&claim.source))),
             }
         })
     }
 
-    fn staleness(&self, source: &str, saved: Moment, policy: &BackupPolicy) -> Option<Hold> {
+    fn staleness(&self, record: &pb::VolumeBackup, saved: Moment, policy: &BackupPolicy) -> Option<Hold> {
         let lost = self.node.status.since;
-        (overdue_after(saved, policy) <= lost).then(|| Hold::Stale(source_text(source), lost.since(saved)))
+        let is_stale = overdue_after(saved, record, policy) <= lost;
+        is_stale.then(|| Hold::Stale(source_text(&record.source), lost.since(saved)))
     }
 
     /// Returns why a plan with these snapshots must not begin.
@@ -236,23 +238,65 @@ impl<'a> LostStack<'a> {
             }
             let copy = copies.values().find(|it| volume.replaced_ids.contains(&it.id.get()));
             let policy = copy.map(|it| it.policy.clone()).unwrap_or_default();
-            self.staleness(&volume.source, Moment(snapshot.created_at), &policy)
+            self.staleness(state.volume_backup(&volume.backup)?, Moment(snapshot.created_at), &policy)
         })
     }
 }
 
-/// Says what happens to a service with the label when its node is lost, if it has data.
-pub(crate) fn recovery_outlook(state: &State, id: ServiceId, spec: &ServiceSpec) -> Option<String> {
-    let mut written = Vec::from_iter(DataView::of_spec(state, id, spec).written_targets());
-    written.retain(|(_, path)| policy_at(spec, path).mode != CaptureMode::Off);
-    if let Some((mount, _)) = written.iter().find(|(mount, path)| !is_coverable(spec, &mount.source, path)) {
-        return Some(format!(
-            "the stack still waits for a person, because {} gets no snapshots; add `:ro` or `x-skep: {{backup: false}}` \
-             to its mount, or use a named volume",
-            source_text(&mount.source)
-        ));
+/// The fate of a service with the label when its node is lost.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum RecoveryOutlook {
+    /// The data with this name gets no snapshots.
+    Unsaved(String),
+    /// A user has written the schedule of its data.
+    Scheduled,
+    /// Its data gets snapshots at this pace.
+    Paced(pb::SnapshotPace),
+}
+
+impl RecoveryOutlook {
+    /// Returns the outlook of a service, if it has data.
+    pub(crate) fn of(state: &State, id: ServiceId, spec: &ServiceSpec) -> Option<Self> {
+        let mut written = Vec::from_iter(DataView::of_spec(state, id, spec).written_targets());
+        written.retain(|(_, path)| policy_at(spec, path).mode != CaptureMode::Off);
+        if let Some((mount, _)) = written.iter().find(|(mount, path)| !is_coverable(spec, &mount.source, path)) {
+            return Some(Self::Unsaved(source_text(&mount.source)));
+        }
+        if !spec.task.is_single_writer() {
+            return None;
+        }
+        if written.iter().any(|(_, path)| policy_at(spec, path).schedule.is_some()) {
+            return Some(Self::Scheduled);
+        }
+        let is_own = |claim: &&DataClaim| state.claimant(claim).is_some_and(|service| service.id == id);
+        let claims = written.iter().flat_map(|(mount, _)| state.claims().on_source(&mount.source)).filter(is_own);
+        let paces = claims
+            .filter_map(|claim| Some(pace::of(state.backup_of_data(claim.mark.id?)?, &policy_at(spec, &claim.target))));
+        Some(Self::Paced(paces.max_by_key(|it| (it.period_ms, it.usual_cost.is_some())).unwrap_or_default()))
     }
-    let has_schedule = written.iter().any(|(_, path)| spec.settings().policy(path).schedule.is_some());
-    let loss = if has_schedule { "the writes since then" } else { "about a minute of writes" };
-    spec.task.is_single_writer().then(|| format!("it stops, and restarts elsewhere from a snapshot, without {loss}"))
+
+    /// Returns the outlook without its measured figures, which differ from one deploy to the next.
+    pub(crate) fn gist(&self) -> String {
+        let restart = "it stops, and restarts elsewhere from a snapshot, without";
+        match self {
+            Self::Unsaved(data) => format!(
+                "the stack still waits for a person, because {data} gets no snapshots; add `:ro` or \
+                 `x-skep: {{backup: false}}` to its mount, or use a named volume"
+            ),
+            Self::Scheduled => format!("{restart} the writes since then"),
+            Self::Paced(pace) if pace.cause().is_some() => format!("{restart} MORE than a minute of writes"),
+            Self::Paced(_) => format!("{restart} about a minute of writes"),
+        }
+    }
+
+    /// Returns the measured figures, which follow the gist.
+    pub(crate) fn figures(&self) -> String {
+        let Self::Paced(pace) = self else { return String::new() };
+        let pause = pace.other_pause().map(|pause| format!(" ({pause})")).unwrap_or_default();
+        match (pace.cause(), pace.usual_cost) {
+            (Some(_), _) => format!(": it loses {}, with a snapshot {pace}{pause}", pace.loss_text()),
+            (None, Some(_)) => pause,
+            (None, None) => " (if its snapshots prove too costly for that, `skep problems` says so)".to_owned(),
+        }
+    }
 }

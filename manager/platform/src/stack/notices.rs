@@ -46,13 +46,18 @@ impl StackDraft<'_> {
 
     /// Like [`Self::notice_for`], for a lasting fact. Unless `is_due`, it only keeps a known one in the memory.
     pub(super) fn notice_once(&mut self, service: &str, text: &str, is_due: bool) {
+        self.notice_once_with(service, text, "", is_due);
+    }
+
+    /// Like [`Self::notice_once`]. The `figures` follow the text, and their change does not repeat the notice.
+    pub(super) fn notice_once_with(&mut self, service: &str, text: &str, figures: &str, is_due: bool) {
         let id = notice_id(text);
         let is_known = self.known_notices.as_ref().is_some_and(|known| known.contains(&id));
         if is_known || is_due {
             self.plan.lasting_notices.push(id);
         }
         if is_due && !is_known {
-            self.notice_for(service, text);
+            self.notice_for(service, &format!("{text}{figures}"));
         }
     }
 }

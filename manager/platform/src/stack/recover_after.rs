@@ -7,7 +7,7 @@ use skep_proto::model::{Mode, OnDisconnect, Service, ServiceId, ServiceSpec};
 use skep_proto::pb;
 
 use super::draft::StackDraft;
-use crate::backups::{MANAGERS_MIN, recovery_outlook};
+use crate::backups::{MANAGERS_MIN, RecoveryOutlook};
 use skep_manager_swarm::data::DataView;
 
 impl StackDraft<'_> {
@@ -59,10 +59,11 @@ impl StackDraft<'_> {
         let mut notices = Vec::new();
         for (id, spec, after) in asking {
             let time = human_duration(spec.task.on_disconnect.stops_after().unwrap_or(after).max(after)).to_lowercase();
-            let text = |outlook| format!("if the node of {} is lost for {time}, {outlook}", spec.name);
-            notices.extend(recovery_outlook(state, id, spec).map(|it| (spec.name.to_string(), text(it))));
+            let Some(outlook) = RecoveryOutlook::of(state, id, spec) else { continue };
+            let fact = format!("if the node of {} is lost for {time}, {}", spec.name, outlook.gist());
+            notices.push((spec.name.to_string(), fact, outlook.figures()));
         }
-        notices.iter().for_each(|(service, text)| self.notice_once(service, text, true));
+        notices.iter().for_each(|(service, fact, figures)| self.notice_once_with(service, fact, figures, true));
         let obstacles = [
             (
                 state.managers().count() < MANAGERS_MIN,

@@ -21,7 +21,7 @@ use crate::backups::coverage::{covered, is_left_over, uncovered_records, uncover
 use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
 use crate::backups::removal::removal_jobs;
 use crate::backups::steps::{RestoreFacts, cancel_restores, plan_restore};
-use crate::backups::{SnapshotError, automatic, holders, lost_copies, retry, safety, schedule, sources, targets};
+use crate::backups::{SnapshotError, automatic, holders, lost_copies, pace, retry, safety, schedule, sources, targets};
 use crate::guard::UserCall;
 use skep_manager_state::store::{CallStore, Exemption, Store};
 use skep_manager_state::sys;
@@ -287,16 +287,23 @@ impl Backups for BackupService {
             if schedule::is_retired(&state, copy) {
                 want(record, &BTreeSet::new(), sys::now());
             }
+            record.pace = pace::shown(&state, record, &copy.policy);
+            if !record.has_snapshot() {
+                let is_first = |job: &&pb::BackupJob| job.kind() == BackupJobKind::Snapshot && job.is_active();
+                let first = state.backup_jobs().filter(is_first).find(|job| job.uses_backup(&record.name));
+                record.first_read_bytes = first.map(|job| self.store.backup_link().done_bytes(&job.id));
+            }
+            let stored = record.clone();
             for status in record.repositories.iter_mut().filter(|status| status.is_wanted()) {
                 if automatic::is_dormant(&state, &status.target) {
                     status.stop_wanting();
                     continue;
                 }
+                status.overdue_at = schedule::overdue_at(&stored, status, &copy.policy).0;
                 status.advice = retry::pause_advice(copy, &record.volume, status).unwrap_or_default();
                 retry::show_outage(&state, copy, status, sys::now());
                 holders::show_outage(&state, copy.last_node(&state), status);
                 status.has_long_pause = copy.policy.is_long_pause(Duration::from_millis(status.pause_ms));
-                status.overdue_at = schedule::overdue_at(status, &copy.policy).0;
             }
         }
         volumes.extend(uncovered_records(&state).into_iter().filter(|it| is_visible(call.stacks(), it)));

@@ -38,7 +38,7 @@ fn minutes_with_snapshots(world: &mut World, minutes: u32, duration: Duration, f
     let start = Moment(world.now.0.next_multiple_of(3_600_000));
     let mut found = Vec::new();
     for minute in 0..minutes {
-        world.now = start + MINUTE * minute;
+        world.now = world.now.max(start + MINUTE * minute);
         for job in lead(world) {
             world.wait(duration);
             let (error, failure) = ("no room".to_owned(), pb::BackupFailure::HolderFull.into());
@@ -76,9 +76,12 @@ fn target_rests_only_without_a_second_member() {
 
 #[test]
 fn other_nodes_get_snapshots_as_often_as_they_are_cheap() {
-    for (policy, seconds, minutes, expected) in
-        [("", 1, 16, &[0, 5, 10, 15][..]), ("", 40, 46, &[0, 5, 25, 45]), ("schedule=@every 20m", 0, 41, &[0, 20, 40])]
-    {
+    for (policy, seconds, minutes, expected) in [
+        ("", 1, 16, &[0, 5, 10, 15][..]),
+        ("", 45, 31, &[0, 5, 10, 15, 20, 25, 30]),
+        ("", 120, 41, &[0, 5, 10, 15, 25, 35]),
+        ("schedule=@every 20m", 0, 41, &[0, 20, 40]),
+    ] {
         let found = minutes_with_snapshots(&mut unattended(policy), minutes, Duration::from_secs(seconds), true);
         assert_eq!(found, expected, "{policy} {seconds}");
     }

@@ -9,7 +9,7 @@ use super::*;
 use crate::backups::recovery::{LostNode, RecoveryDraft};
 use crate::backups::recovery_notes;
 use crate::backups::removal::cancellation;
-use crate::backups::unattended::{Decision, Hold, lost_stacks};
+use crate::backups::unattended::{Decision, Hold, RecoveryOutlook, lost_stacks};
 use skep_manager_swarm::requests::FreeDisks;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -106,6 +106,34 @@ impl Shop {
         lead(&mut self.world);
         self.world.state.backup_jobs().filter(|it| it.kind() == Kind::Restore).cloned().collect()
     }
+}
+
+#[test]
+fn long_pauses_slow_the_minute_and_the_outlook_names_the_real_loss() {
+    let mut shop = Shop::new(OnDisconnect::StopAfter(AFTER));
+    let outlook = |world: &World| {
+        let service = world.state.service_by_name("db").unwrap();
+        let outlook = RecoveryOutlook::of(&world.state, service.id, &service.spec).unwrap();
+        outlook.gist() + &outlook.figures()
+    };
+    assert!(outlook(&shop.world).contains("about a minute of writes (if its snapshots prove too costly"));
+    let mut minutes = Vec::new();
+    for minute in 0..=12 {
+        let pause_ms = if minute < 4 { 60 } else { 2_000 };
+        let jobs = lead(&mut shop.world);
+        minutes.extend(jobs.first().map(|_| minute));
+        jobs.into_iter().for_each(|job| finish(&mut shop.world, pb::BackupJob { pause_ms, ..job }));
+        if minute == 3 {
+            assert!(outlook(&shop.world).ends_with("a minute of writes (each snapshot pauses the services for 60ms)"));
+        }
+        shop.world.wait(MINUTE);
+    }
+    assert_eq!(minutes, [0, 1, 2, 3, 4, 5, 6]);
+    let slow = "MORE than a minute of writes: it loses up to 8 minutes of writes, with a snapshot every 8 minutes, \
+                because each snapshot pauses the services for 2s";
+    assert!(outlook(&shop.world).ends_with(slow), "{}", outlook(&shop.world));
+    shop.world.set_node_state(1, NodeState::Down);
+    assert!(matches!(shop.decide(), Some(Decision::DueAt(_))), "a snapshot within the pace is not overdue");
 }
 
 #[test]
