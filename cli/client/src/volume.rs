@@ -101,7 +101,7 @@ pub(crate) struct VolumeInspectFlags {
 /// Flags of `volume rm`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct VolumeRemoveFlags {
-    /// Force the removal of one or more volumes, even with the data of a service
+    /// Force the removal of one or more volumes, even with the data of a service, or if their snapshot fails
     #[arg(short, long)]
     force: bool,
     /// Remove the volumes on this node of the swarm

@@ -238,6 +238,12 @@ impl pb::SafetySnapshot {
     pub fn has_failed(&self) -> bool {
         self.command.is_empty()
     }
+
+    /// Says why a volume stays after this failure. `forcing` tells the user how to force the removal.
+    #[must_use]
+    pub fn refusal(&self, forcing: &str) -> String {
+        format!("{}; remove the cause and try again, or {forcing} to delete the data without a snapshot", self.message)
+    }
 }
 
 impl pb::VolumeSnapshot {

@@ -113,18 +113,27 @@ fn volume_that_a_worker_reads_and_removes_returns_until_a_prune() {
 }
 
 #[test]
-fn removal_without_a_snapshot_asks_a_terminal_and_warns_a_script() {
+fn removal_without_a_snapshot_asks_a_terminal_and_needs_force_in_a_script() {
     if !can_run() {
         return;
     }
     let network = TestNetwork::new();
     let machine = single(&network);
-    deploy(&machine, DATABASE, "'data:/d'", "").ok();
+    deploy(&machine, &format!("touch /c/x; {DATABASE}"), "'data:/d', 'wal:/empty', 'cache:/c'", "").ok();
     save_good_rows(&machine, &machine);
     skep(&machine, "stack rm shop").ok();
     fs::rename(machine.scratch("safe"), machine.scratch("away")).unwrap();
     fs::create_dir(machine.scratch("safe")).unwrap();
 
+    let removal = skep(&machine, "stack rm --volumes shop");
+    assert_eq!(removal.code, 1, "{removal:?}");
+    assert_eq!(machine.column(&["volume", "ls"], "{{.Name}}"), ["shop_data"], "{removal:?}");
+    for line in ["volume rm shop_data", "volume rm --node self shop_data"] {
+        assert_has(&skep(&machine, line).refused(1), "or add --force to delete the data without a snapshot");
+    }
+    let socket = machine.run_dir().join("skep.sock").display().to_string();
+    let docker = machine.run(&["curl", "-s", "--unix-socket", &socket, "-XDELETE", "http://skep/volumes/shop_data"]);
+    assert_has(&String::from_utf8_lossy(&docker.stdout), "or add --force");
     for line in [&["stack", "rm", "--volumes", "shop"][..], &["volume", "rm", "shop_data"]] {
         let terminal = nix::pty::openpty(None, None).unwrap();
         let mut keyboard = fs::File::from(terminal.master);
@@ -134,7 +143,8 @@ fn removal_without_a_snapshot_asks_a_terminal_and_warns_a_script() {
         assert_eq!(command.status().unwrap().code(), Some(1));
         assert_eq!(read(&machine, "shop_data", "rows"), "good");
     }
-    let removal = skep(&machine, "stack rm --volumes shop");
+    let advice = removal.err.split('`').find_map(|part| part.strip_prefix("skep stack rm ")).expect(&removal.err);
+    let removal = skep(&machine, &format!("stack rm {advice}"));
     assert_has(&removal.err, "WARNING: the snapshot of volume shop_data before the removal has failed");
     assert_has(&removal.ok(), "Removed volume shop_data");
 }

@@ -19,7 +19,8 @@ use crate::wait::WaitFlags;
 pub(crate) struct StackRemoveFlags {
     #[command(flatten)]
     wait: WaitFlags,
-    /// Remove the services even if a network, secret or config is in use outside the stack
+    /// Remove the services even if a network, secret or config is in use outside the stack, and the
+    /// volumes even if their snapshot fails
     #[arg(short, long)]
     force: bool,
     /// Also remove the volumes of the stack on all nodes, with their data
@@ -70,7 +71,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &StackRemoveFlags) -> anyhow::Re
     // One of the stacks may have mounted the volumes of another.
     for (name, external) in gone {
         if flags.volumes {
-            errors.extend(volumes::remove(daemon, name, &external).await.err());
+            errors.extend(volumes::remove(daemon, name, &external, flags.force).await.err());
         } else if !flags.wait.quiet {
             volumes::name_staying(daemon, name).await?;
         }

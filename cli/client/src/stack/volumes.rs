@@ -12,7 +12,7 @@ use crate::connect::Daemon;
 use crate::error;
 use crate::json::id_text;
 use crate::output::{print, print_to_stderr};
-use crate::volume::undo::remove_on_node;
+use crate::volume::undo::{Forcing, remove_on_node};
 
 /// Maximum number of volumes in a notice. The others are only counted.
 const NAMED_MAX: usize = 10;
@@ -34,11 +34,18 @@ async fn list(daemon: &Daemon, stack: &str) -> anyhow::Result<pb::StackVolumes> 
 }
 
 /// Removes the volumes of a removed stack on all nodes, and prints each. Fails if one may be left.
-pub(super) async fn remove(daemon: &Daemon, stack: &str, external: &BTreeSet<String>) -> anyhow::Result<()> {
+pub(super) async fn remove(
+    daemon: &Daemon,
+    stack: &str,
+    external: &BTreeSet<String>,
+    force: bool,
+) -> anyhow::Result<()> {
     let (pb::StackVolumes { volumes, unasked }, mut errors) = (list(daemon, stack).await?, Vec::new());
     if volumes.is_empty() && unasked.is_empty() {
         return print_to_stderr(&format!("No volumes found in stack: {stack}"));
     }
+    let advice = format!("run `skep stack rm --volumes --force {stack}`");
+    let forcing = Forcing { is_given: force, advice: &advice };
     let mut saved = BTreeSet::new();
     for pb::ClusterVolume { name, node, node_name, state, .. } in volumes {
         if external.contains(&name) {
@@ -53,7 +60,7 @@ pub(super) async fn remove(daemon: &Daemon, stack: &str, external: &BTreeSet<Str
             request.set_snapshot(pb::RemovalSnapshot::Skip);
         }
         let copy = if state == "old" { "the old copy of " } else { "" };
-        match remove_on_node(daemon, &request).await {
+        match remove_on_node(daemon, &request, forcing).await {
             Ok(volumes) => {
                 saved.extend(volumes.into_iter().map(|volume| (request.node.clone(), volume)));
                 print(&format!("Removed {copy}volume {name} on {node_name}\n"))?;

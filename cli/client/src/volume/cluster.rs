@@ -8,6 +8,7 @@ use tonic::Code;
 
 use super::VolumeRemoveFlags;
 use super::snapshot::age;
+use super::undo::{Forcing, remove_on_node};
 use crate::connect::{Daemon, resolve_self};
 use crate::error::all;
 use crate::format::table::{Column, Listing};
@@ -78,7 +79,7 @@ pub(super) async fn remove(daemon: &Daemon, flags: &VolumeRemoveFlags) -> anyhow
     for name in &flags.volumes {
         let (volume, node, force) = (name.clone(), node.clone(), flags.force);
         let request = pb::RemoveClusterVolumeRequest { volume, node, force, ..Default::default() };
-        match super::undo::remove_on_node(daemon, &request).await {
+        match remove_on_node(daemon, &request, Forcing::by_flag(force)).await {
             Ok(_) => print(&format!("{name}\n"))?,
             Err(error) => errors.push(error),
         }

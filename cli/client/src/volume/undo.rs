@@ -1,4 +1,4 @@
-//! Tells the user about safety snapshots, and asks before a removal that has got none.
+//! Tells the user about safety snapshots. A removal that has got none needs a yes on a terminal, or else `--force`.
 
 use std::io::{self, IsTerminal};
 
@@ -18,6 +18,22 @@ pub(crate) fn show(snapshot: &pb::SafetySnapshot) -> anyhow::Result<()> {
     print_to_stderr(&format!("{}: {}", if snapshot.has_failed() { "WARNING" } else { "NOTICE" }, snapshot.message))
 }
 
+/// The user's decision on a removal whose snapshot fails.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Forcing<'a> {
+    /// Whether the command has `--force`.
+    pub(crate) is_given: bool,
+    /// How the user can give it.
+    pub(crate) advice: &'a str,
+}
+
+impl Forcing<'_> {
+    /// Returns the decision of `volume rm`.
+    pub(super) fn by_flag(is_given: bool) -> Self {
+        Self { is_given, advice: "add --force" }
+    }
+}
+
 /// Removes a volume through the managers. Returns the volumes that have got a snapshot.
 ///
 /// # Errors
@@ -25,13 +41,14 @@ pub(crate) fn show(snapshot: &pb::SafetySnapshot) -> anyhow::Result<()> {
 pub(crate) async fn remove_on_node(
     daemon: &Daemon,
     request: &pb::RemoveClusterVolumeRequest,
+    forcing: Forcing<'_>,
 ) -> anyhow::Result<Vec<String>> {
     let send = |wish: RemovalSnapshot| async move {
         let wish = if request.snapshot() == RemovalSnapshot::Skip { RemovalSnapshot::Skip } else { wish };
         let request = pb::RemoveClusterVolumeRequest { snapshot: wish.into(), ..request.clone() };
         anyhow::Ok(daemon.volumes().remove_cluster_volume(request).await?.into_inner().snapshot)
     };
-    remove(&request.volume, send).await
+    remove(&request.volume, forcing, send).await
 }
 
 /// Removes a volume of this machine.
@@ -40,11 +57,7 @@ pub(crate) async fn remove_on_node(
 /// If the volume stays.
 pub(super) async fn remove_here(client: &DockerClient, name: &str, force: bool) -> anyhow::Result<()> {
     let send = |wish: RemovalSnapshot| async move {
-        let wish = match wish {
-            RemovalSnapshot::Try => "try",
-            RemovalSnapshot::Require => "require",
-            RemovalSnapshot::Skip => "skip",
-        };
+        let wish = if wish == RemovalSnapshot::Skip { "skip" } else { "require" };
         let request = ApiRequest::new(Method::DELETE, "/volumes/{}", name).with_flag("force", force);
         let answer = client.send(request.with("snapshot", wish)).await?;
         if answer.status() == StatusCode::NO_CONTENT {
@@ -54,24 +67,25 @@ pub(super) async fn remove_here(client: &DockerClient, name: &str, force: bool) 
             serde_json::from_slice(&document(answer).await?).context("read the daemon's answer")?;
         Ok(Some(pb::SafetySnapshot { command, message, ..Default::default() }))
     };
-    remove(name, send).await.map(drop)
+    remove(name, Forcing::by_flag(force), send).await.map(drop)
 }
 
-async fn remove<F>(name: &str, send: impl Fn(RemovalSnapshot) -> F) -> anyhow::Result<Vec<String>>
+async fn remove<F>(name: &str, forcing: Forcing<'_>, send: impl Fn(RemovalSnapshot) -> F) -> anyhow::Result<Vec<String>>
 where
     F: Future<Output = anyhow::Result<Option<pb::SafetySnapshot>>>,
 {
     let can_ask = io::stdin().is_terminal() && io::stderr().is_terminal();
-    let wish = if can_ask { RemovalSnapshot::Require } else { RemovalSnapshot::Try };
-    let Some(snapshot) = send(wish).await? else { return Ok(Vec::new()) };
-    show(&snapshot)?;
+    let Some(snapshot) = send(RemovalSnapshot::Require).await? else { return Ok(Vec::new()) };
     if !snapshot.has_failed() {
+        show(&snapshot)?;
         return Ok(snapshot.volumes);
     }
+    ensure!(can_ask || forcing.is_given, "remove volume {name}: {}", snapshot.refusal(forcing.advice));
+    show(&snapshot)?;
     if can_ask {
         let question = format!("Remove volume {name} without a snapshot? [y/N] ");
         ensure!(agrees(&question).await?, "remove volume {name}: it has got no snapshot, so it stays");
-        send(RemovalSnapshot::Skip).await?;
     }
+    send(RemovalSnapshot::Skip).await?;
     Ok(Vec::new())
 }

@@ -83,12 +83,18 @@ async fn remove(call: Call) -> Answer {
         Some(volume) => snapshot_before_removal(&call, volume).await,
         None => None,
     };
-    let has_failed = snapshot.as_ref().is_some_and(pb::SafetySnapshot::has_failed);
+    let failed = snapshot.as_ref().filter(|it| it.has_failed());
+    let stays = failed.is_some() && wish.as_deref() == Some("require");
+    if let Some(failed) = failed
+        && !(stays || force)
+    {
+        return Err(HttpError::conflict(format!("remove {}: {}", call.name, failed.refusal("add --force"))));
+    }
     let reply = match snapshot.filter(|_| wish.is_some()) {
         Some(pb::SafetySnapshot { command, message, .. }) => Reply::json(&VolumeSnapshotReport { command, message }),
         None => Reply::status(StatusCode::NO_CONTENT),
     };
-    if has_failed && wish.as_deref() == Some("require") {
+    if stays {
         return Ok(reply);
     }
     for id in found.into_iter().flat_map(|volume| volume.users) {

@@ -23,9 +23,9 @@
 //! - **Why is the list of snapshots not stored?** It would outlive a deleted bucket, and restored
 //!   managers would miss the newest snapshots.
 //! - **Safety snapshots** have 30 seconds before a restore, 30 seconds without progress before a
-//!   job, and no limit before a removal. One serves all jobs of a deploy, and covers the data that
-//!   they and their dependencies write, or else the whole stack. A job starts once the moment is
-//!   fixed.
+//!   job, and no limit before a removal. Only a removal stops if its snapshot fails. One serves
+//!   all jobs of a deploy, and covers the data that they and their dependencies write, or else the
+//!   whole stack. A job starts once the moment is fixed.
 //! - **The default choice** of a restore skips incomplete moments, and the snapshots from before a
 //!   restore, because these have the data that the user gave up.
 //! - **Counts.** Scheduled, manual and safety snapshots each have their own count in the retention.

@@ -1,7 +1,7 @@
 //! Orders the snapshots before steps that may destroy data: a removal, a restore in place, and an awaited job.
 //! Also orders those of volumes that no service uses any more.
 //!
-//! A safety snapshot is an ordinary job with a cause. Its failure never stops the step.
+//! A safety snapshot is an ordinary job with a cause. Its failure stops only a removal, which keeps no other copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -10,7 +10,7 @@ use skep_common::kept_volume::SLOT_LABELS;
 use skep_manager_swarm::data::DataIdentities;
 use skep_proto::model::backup_policy::{BackupPolicy, CaptureMode, Retention};
 use skep_proto::model::data::ImageVolumeSource;
-use skep_proto::model::data_mark::DataId;
+use skep_proto::model::data_mark::{DataContent, DataId};
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{DataKind, Moment, Node, NodeId, Seed};
 use skep_proto::pb::backup_record::Record;
@@ -407,6 +407,14 @@ pub(super) fn record_for_removal(state: &State, node: &Node, source: &str) -> Op
         }
     }
     Some(record)
+}
+
+/// Returns the result of the snapshot before the removal of a volume. An empty volume has nothing to lose, so a
+/// failure does not concern it.
+pub(super) fn removal_outcome(state: &State, job: &pb::BackupJob, volume: &str) -> Option<pb::SafetySnapshot> {
+    let mark = state.node(job.node_id()).and_then(|node| mark_on(node, volume));
+    let is_empty = mark.is_some_and(|it| it.content == DataContent::Empty);
+    Some(outcome(state, job)).filter(|it| !(it.has_failed() && is_empty))
 }
 
 /// Returns the first volume of a job with its new snapshot, if each volume has reached a target.

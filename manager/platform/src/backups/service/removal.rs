@@ -38,7 +38,7 @@ pub async fn snapshot_before_removal(
         let job =
             job.ok_or_else(|| SnapshotError::Refused("find the snapshot before the removal; try again".into()))?;
         if job.has_ended() {
-            return Ok(Some(safety::outcome(&store.read(), &job)));
+            return Ok(safety::removal_outcome(&store.read(), &job, &found.name));
         }
     }
 }

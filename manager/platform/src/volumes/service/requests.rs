@@ -102,18 +102,23 @@ impl VolumeService {
             change.users(&state, node).into_iter().try_for_each(|user| call.admit_service(&state, &user.spec))
         };
         admit()?;
+        let force = *force && change.request.stack.is_empty();
         let mut snapshot = None;
         if change.action == VolumeAction::Remove && change.request.snapshot() != RemovalSnapshot::Skip {
             snapshot = snapshot_before_removal(&self.store, node, &found).await?;
-            let has_failed = snapshot.as_ref().is_some_and(pb::SafetySnapshot::has_failed);
-            if has_failed && change.request.snapshot() == RemovalSnapshot::Require {
-                return Ok(pb::ClusterVolumes { volumes: Vec::new(), snapshot });
+            if let Some(failed) = snapshot.as_ref().filter(|it| it.has_failed()) {
+                if change.request.snapshot() == RemovalSnapshot::Require {
+                    return Ok(pb::ClusterVolumes { volumes: Vec::new(), snapshot });
+                }
+                if !force {
+                    let forcing = format!("run `skep volume rm --force --node {node} {volume}`");
+                    return Err(refused(failed.refusal(&forcing)).into());
+                }
             }
             // A service may have returned during the snapshot.
             admit()?;
         }
         let (object, stack) = (format!("volume {volume}"), found.stack.clone());
-        let force = *force && change.request.stack.is_empty();
         let detail = format!("{action} on node {hostname}{}", if force { ", forced" } else { "" });
         let record = pb::AuditRecord { object, stack: stack.clone(), detail, ..Default::default() };
         call.record_order(record.clone()).await?;
