@@ -455,6 +455,7 @@ fn deployer_reaches_only_the_snapshots_of_its_stacks() {
         assert_has(&run(&other, &format!("{verb} shop_data")).refused(1), "find snapshots");
     }
     assert_has(&run(&own, "restore shop_data --as blog_copy").refused(1), "blog");
+    fs::write(file(&machine, "shop_data", "rows"), "bad").unwrap();
     run(&own, "restore shop_data").ok();
     assert_has(&run(&own, "export shop_data").ok(), "good");
     assert_has(&skep(&machine, "audit").ok(), "export of snapshot");

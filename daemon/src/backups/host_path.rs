@@ -88,7 +88,7 @@ impl PathCopy {
     }
 
     /// Returns the folder or the file that gets the name of the path.
-    fn content(&self) -> PathBuf {
+    pub(super) fn content(&self) -> PathBuf {
         let file = self.folder().join(FILE);
         if file.is_file() { file } else { self.folder() }
     }

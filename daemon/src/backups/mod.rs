@@ -13,6 +13,7 @@
 
 mod check;
 mod command;
+mod comparison;
 mod export;
 mod holder;
 mod host_path;

@@ -1,14 +1,16 @@
 //! Writes the copies of a restore beside the volumes, and then puts them in their places.
 
+use std::path::Path;
 use std::time::Duration;
 
 use skep_backup::Meter;
 use skep_engine::container::{ContainerState, Containers};
+use skep_engine::volume::Volumes;
 use skep_proto::pb;
 
 use super::install::{Installation, RestoredCopy, install};
 use super::worker::TICK;
-use super::{BackupWorker, RepoResult, blocking, local, refused};
+use super::{BackupWorker, RepoResult, blocking, comparison, local, refused, snapshot};
 
 /// How often a restore that may not fit measures the disk, which running tasks need too.
 const MEASURE_EVERY: Duration = Duration::from_millis(20);
@@ -39,6 +41,16 @@ fn check(containers: &Containers, copy: &RestoredCopy, allows_tasks: bool) -> Re
         }
     }
     Ok(())
+}
+
+/// Returns whether the files that a copy has got in `directory` equal those that it would replace.
+fn changes_nothing(volumes: &Volumes, copy: &RestoredCopy, directory: &Path) -> bool {
+    let data_id = copy.order.replaced_ids.first().copied().unwrap_or_default();
+    let Ok(present) = snapshot::find(volumes, &pb::BackupJobVolume { data_id, ..copy.order.clone() }) else {
+        return false;
+    };
+    let restored = copy.of_path().map_or_else(|| directory.to_owned(), |path| path.content());
+    comparison::is_same(&restored, &present.path, &copy.order.inner_paths)
 }
 
 async fn until_room_below(copy: &RestoredCopy, bytes: u64) {
@@ -76,7 +88,15 @@ impl BackupWorker {
                 }
             };
             match loss {
-                None => blocking(move || copy.complete()).await?,
+                None => {
+                    let refusal = if position == 0 { job.error_if_unchanged.clone() } else { None };
+                    let volumes = self.containers.volumes().clone();
+                    blocking(move || match refusal {
+                        Some(error) if changes_nothing(&volumes, &copy, &directory) => Err(refused(error)),
+                        _ => copy.complete(),
+                    })
+                    .await?;
+                }
                 // The copy stays incomplete until its installation, so that a crash cannot hide the loss.
                 Some(loss) if copy.order.accepts_loss => {
                     job.volumes[position].repositories[0].error = format!("only the intact files are back; {loss}");

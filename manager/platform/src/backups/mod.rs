@@ -27,7 +27,8 @@
 //!   all jobs of a deploy, and covers the data that they and their dependencies write, or else the
 //!   whole stack. A job starts once the moment is fixed.
 //! - **The default choice** of a restore skips incomplete moments, and the snapshots from before a
-//!   restore, because these have the data that the user gave up.
+//!   restore, because these have the data that the user gave up. It is refused if it would bring
+//!   nothing back (`futile.rs`).
 //! - **Counts.** Scheduled, manual and safety snapshots each have their own count in the retention.
 //!
 //! Read next: the scripts in `tests/scripts`; `coverage.rs`, `schedule.rs` and `jobs.rs`; then `choice.rs`, `restore.rs` and `rebind.rs`.
@@ -37,6 +38,7 @@ mod choice;
 mod config_files;
 mod coverage;
 mod damage;
+mod futile;
 mod holders;
 mod host_paths;
 mod job_end;

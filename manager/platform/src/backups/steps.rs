@@ -68,6 +68,6 @@ pub fn plan_restore(
     seed: Seed,
 ) -> Result<pb::BackupJob, SnapshotError> {
     choice::narrow(state, &request.snapshot.clone().unwrap_or_default(), &mut facts.found);
-    RestoreDraft { state, request, found: &facts.found, now: facts.now, disks: &facts.disks, planned: &[] }
-        .plan(&facts.names, seed)
+    let draft = RestoreDraft { state, request, found: &facts.found, now: facts.now, disks: &facts.disks, planned: &[] };
+    draft.unless_futile(draft.plan(&facts.names, seed)?)
 }

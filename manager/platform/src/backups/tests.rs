@@ -3,6 +3,7 @@
 mod automatic;
 mod causes;
 mod damage;
+mod futile;
 mod handover;
 mod pace;
 mod recovery;

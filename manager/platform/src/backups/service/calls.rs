@@ -42,6 +42,7 @@ const QUEUED_MAX: usize = 10_000;
 /// Removes the parts of a job that come from the specs of services. A restore gets the verdict to wait.
 pub(super) fn shown(mut job: pb::BackupJob) -> pb::BackupJob {
     job.verdict = (job.kind() == BackupJobKind::Restore).then(pb::HandoverVerdict::default);
+    job.error_if_unchanged = None;
     for volume in &mut job.volumes {
         volume.policy.clear();
         volume.labels.clear();
