@@ -175,21 +175,26 @@ fn scheduled_snapshots_displace_none_of_a_user() {
 }
 
 #[test]
-fn absolute_path_is_a_problem_until_it_is_excluded() {
+fn absolute_path_of_several_replicas_is_a_problem_until_it_is_excluded() {
     if !can_run() {
         return;
     }
     let network = TestNetwork::new();
     let machine = single(&network);
     let rows = machine.scratch("rows").display().to_string();
-    assert_has(
-        &deploy(&machine, DATABASE, &format!("'{rows}:/d'"), "").err,
-        "gets NO snapshots, because it is a host path",
-    );
+    let deploy = |keys: &str| {
+        let text = format!(
+            "services:\n  db: {{image: tools, command: [sh, -c, {DATABASE:?}], stop_grace_period: 1ms, volumes: \
+             [{{type: bind, source: {rows}, target: /d, bind: {{create_host_path: true}}, {keys}}}], \
+             deploy: {{replicas: 2, update_config: {{monitor: 1ms}}}}}}\n"
+        );
+        fs::write(machine.scratch("compose.yaml"), text).unwrap();
+        skep(&machine, &format!("stack deploy -c {} shop", machine.scratch("compose.yaml").display()))
+    };
+    assert_has(&deploy("").err, "gets NO snapshots, because it is a host path");
     let is_named = || skep(&machine, "problems -q").out.contains("unprotected/");
     wait_for_value("the problem", true, is_named);
-    deploy(&machine, DATABASE, &format!("{{type: bind, source: {rows}, target: /d, x-skep: {{backup: false}}}}"), "")
-        .ok();
+    deploy("x-skep: {backup: false}").ok();
     assert!(!is_named());
 }
 
@@ -209,8 +214,9 @@ fn lost_node_returns_its_volume_and_its_paths_without_any_setting() {
     let script = "[ -e /d/rows ] || echo new | tee /d/rows >/u/rows; echo $$(cat /d/rows /u/rows /word) >/d/seen; exec sleep 999";
     let text = format!(
         "services:\n  db: {{image: tools, command: [sh, -c, {script:?}], stop_grace_period: 1ms, \
-         volumes: ['data:/d', './uploads:/u', './word:/word'], deploy: {{update_config: {{monitor: 1ms}}}}}}\n\
-         volumes: {{data: {{}}}}\n"
+         volumes: ['data:/d', '{}:/u', './word:/word'], deploy: {{update_config: {{monitor: 1ms}}}}}}\n\
+         volumes: {{data: {{}}}}\n",
+        folder.display()
     );
     fs::write(manager.scratch("compose.yaml"), text).unwrap();
     skep(manager, &format!("stack deploy -c {} shop", manager.scratch("compose.yaml").display())).ok();

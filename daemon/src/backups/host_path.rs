@@ -12,6 +12,7 @@ use skep_backup::{RepoError, RepoErrorKind};
 use skep_common::disk::sync_parent;
 use skep_engine::volume::{Volumes, data_id};
 use skep_proto::model::data::is_path;
+use skep_proto::model::host_path::HostPathKind;
 
 use super::install::CopyStage;
 use super::{RepoResult, local, refused};
@@ -102,14 +103,17 @@ impl PathCopy {
         Some(self.sibling("replaced")).filter(|it| it.exists())
     }
 
-    /// Checks that the path can be renamed.
+    /// Checks that the path can be renamed. A symbolic link may lead to a folder of the machine.
     pub(super) fn check(&self) -> RepoResult<()> {
         let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
-        if device(&self.path).is_some_and(|own| Some(own) != device(self.parent())) {
-            let path = self.path.display();
-            return Err(refused(format!("{path} is a mount point; restore with --as NAME, and copy the files")));
-        }
-        Ok(())
+        let obstacle = if HostPathKind::of(&self.path) == HostPathKind::Machine {
+            "belongs to the machine"
+        } else if device(&self.path).is_some_and(|own| Some(own) != device(self.parent())) {
+            "is a mount point"
+        } else {
+            return Ok(());
+        };
+        Err(refused(format!("{} {obstacle}; restore with --as NAME, and copy the files", self.path.display())))
     }
 
     /// Returns the folder for the files of a copy that has begun.
@@ -184,6 +188,16 @@ mod tests {
     use skep_engine::event::Events;
 
     use super::*;
+
+    #[test]
+    fn link_to_a_folder_of_the_machine_gets_no_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = Volumes::open(&dir.path().join("data"), Events::default()).unwrap();
+        let link = dir.path().join("link");
+        std::os::unix::fs::symlink("/etc", &link).unwrap();
+        let error = PathCopy::new(&volumes, "job-0", link.to_str().unwrap(), &[]).check().unwrap_err();
+        assert!(error.to_string().contains("/etc belongs to the machine"), "{error}");
+    }
 
     #[test]
     fn path_gets_its_copy_and_keeps_the_old_files_after_a_crash_at_each_rename() {

@@ -48,6 +48,7 @@ pub mod file_template;
 pub mod follow;
 pub mod grant;
 pub mod history;
+pub mod host_path;
 pub mod id;
 pub mod image;
 pub mod image_volumes;

@@ -18,8 +18,8 @@ use crate::json::id_text;
 use crate::list::ListFlags;
 use crate::output::print;
 
-/// The last column is shown only in a swarm with backups.
-static COLUMNS: [Column; 6] = [
+/// The last two columns are shown only in a swarm with backups.
+static COLUMNS: [Column; 7] = [
     Column { header: "VOLUME NAME", field: "Name" },
     Column { header: "NODE", field: "Node" },
     Column { header: "STATE", field: "State" },

@@ -140,9 +140,10 @@ fn unprotected(data: &pb::VolumeBackup, has_target: bool) -> Finding {
         );
     }
     finding.because(
-        "a volume with mount options gets no snapshots, and an absolute host path only at the directory of a database",
-        "add `:ro` if the service only reads it; otherwise put the data into a named volume, or accept this with \
-         `x-skep: {backup: false}` on its mount",
+        "its task needs the files on this node, and they get no snapshots: they have mount options, several replicas \
+         write them, or the folder may belong to the machine or to a person",
+        "add `:ro` if the service only reads it; otherwise put the data into a named volume, give a bind mount \
+         `x-skep: {backup: true}`, or accept this with `x-skep: {backup: false}` on its mount",
     )
 }
 

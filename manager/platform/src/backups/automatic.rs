@@ -69,7 +69,7 @@ pub(super) fn declining(state: &State) -> Option<Change> {
     is_new.then(|| Change::PutCluster(Box::new(cluster)))
 }
 
-/// Returns whether a user has added a target. Only then is data without snapshots worth a notice.
+/// Returns whether a user has added a target. A deploy then names each mount without snapshots.
 pub(super) fn has_chosen_target(state: &State) -> bool {
     state.backup_targets().any(|it| !it.is_automatic())
 }

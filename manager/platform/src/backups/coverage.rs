@@ -445,7 +445,9 @@ pub(crate) fn plan_notices(state: &State, (id, spec): (ServiceId, &ServiceSpec),
         }
         let subject = source_text(&source);
         match Uncovered::of(state, spec, &source, path) {
-            Some(reason) if is_asked || automatic::has_chosen_target(state) => {
+            Some(reason)
+                if is_asked || (automatic::has_chosen_target(state) && !host_paths::is_of_machine(&source)) =>
+            {
                 notices.push(format!("{subject} gets NO snapshots, because {reason}"));
             }
             Some(_) => {}
@@ -469,7 +471,11 @@ fn uncovered(state: &State) -> Vec<&DataClaim> {
         let needs_snapshots = claim.is_filled() && policy_at(spec, &claim.target).mode != CaptureMode::Off;
         needs_snapshots && (claim.is_shared || !is_coverable(spec, &claim.source, &claim.target))
     };
-    state.claims().iter().map(|it| &**it).filter(|it| !is_config_file(&it.source, &it.target)).filter(lacks).collect()
+    let is_data = |it: &&DataClaim| !is_config_file(&it.source, &it.target) && !host_paths::is_of_machine(&it.source);
+    let mut claims = Vec::from_iter(state.claims().iter().map(|it| &**it).filter(is_data).filter(lacks));
+    // Another service may bring the same files their snapshots.
+    claims.retain(|it| it.mark.id.and_then(|id| state.backup_of_data(id)).is_none_or(|it| !it.is_protected()));
+    claims
 }
 
 /// Returns a warning that names the data without snapshots.
@@ -479,12 +485,14 @@ pub(super) fn uncovered_warning(state: &State) -> Option<String> {
 }
 
 /// Returns a record without a name for each source on the disk of a node that cannot get snapshots.
-/// Without a target, these are the volumes that ask for them. Nobody has asked the automatic target for more.
+/// Without a target, these are the volumes that ask for them.
 pub(super) fn uncovered_records(state: &State) -> Vec<pb::VolumeBackup> {
     let claims: Vec<Cow<'_, DataClaim>> = if automatic::has_chosen_target(state) {
         uncovered(state).into_iter().map(Cow::Borrowed).collect()
     } else if state.backup_targets().any(pb::BackupTarget::is_active) {
-        Vec::new()
+        // The task of a global service is on its node anyway, and its files usually describe that node.
+        let is_tied = |claim: &&DataClaim| state.claimant(claim).is_some_and(|it| !it.spec.mode.is_global());
+        uncovered(state).into_iter().filter(is_tied).map(Cow::Borrowed).collect()
     } else {
         covered(state).into_values().filter(|it| !it.policy_text().is_empty()).map(|it| it.claim).collect()
     };

@@ -5,16 +5,17 @@
 use std::path::Path;
 
 use skep_manager_swarm::data::DataIdentities;
+use skep_proto::model::data::is_path;
+use skep_proto::model::host_path::HostPathKind;
 use skep_proto::model::mount::clean_path;
 use skep_proto::model::{MountKind, NodeId, ServiceSpec};
 
+use super::config_files::is_config_file;
 use skep_manager_state::store::{DataClaim, State};
 use skep_manager_swarm::data::overlap::holds_state;
 
-/// The folders of container engines. Monitoring tools mount them at the same place, like those of a database.
-const ENGINE_FOLDERS: [&str; 4] = ["/var/lib/docker", "/var/lib/containerd", "/var/lib/kubelet", "/var/lib/skep"];
-
-/// Returns whether the bind mount at `target` is a relative path, is at the directory of a database, or has settings.
+/// Returns whether the bind mount at `target` gets snapshots. A single replica has them for the folder of an
+/// application. Any service has them for a relative path, at the directory of a database, and with settings.
 pub(super) fn is_data(spec: &ServiceSpec, source: &str, target: &str) -> bool {
     let mount = spec.task.container.mounts.iter().find(|it| it.target == target);
     let mut relative = spec.settings().project_data_paths();
@@ -22,9 +23,17 @@ pub(super) fn is_data(spec: &ServiceSpec, source: &str, target: &str) -> bool {
         || holds_state(spec, target)
         || spec.task.container.has_database_at(target)
         || spec.settings().has_own_policy(target);
-    is_meant
-        && mount.is_some_and(|it| matches!(it.kind, MountKind::Bind(_)) && !it.read_only)
-        && !ENGINE_FOLDERS.iter().any(|it| Path::new(source).starts_with(it) || Path::new(it).starts_with(source))
+    let has_data = match HostPathKind::of(Path::new(source)) {
+        HostPathKind::Machine => false,
+        HostPathKind::Scratch | HostPathKind::Mixed => is_meant,
+        HostPathKind::Application => is_meant || (spec.mode.is_single() && !is_config_file(source, target)),
+    };
+    has_data && mount.is_some_and(|it| matches!(it.kind, MountKind::Bind(_)) && !it.read_only)
+}
+
+/// Returns whether a source is a host path that no user expects in a backup. Monitoring tools mount such paths.
+pub(super) fn is_of_machine(source: &str) -> bool {
+    is_path(source) && matches!(HostPathKind::of(Path::new(source)), HostPathKind::Machine | HostPathKind::Scratch)
 }
 
 /// Returns the written paths below `source`, relative to it, on one node or on any. They have their own snapshots,

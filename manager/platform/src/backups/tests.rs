@@ -119,7 +119,7 @@ fn mounted_configuration_file_is_no_data_without_a_backup() {
         ("/etc/letsencrypt", "/etc/letsencrypt", true),
     ] {
         let mut world = database("");
-        let mut spec = replicated(1);
+        let mut spec = replicated(2);
         spec.name = ServiceName::new("monitor").unwrap();
         let kind = MountKind::Bind(Default::default());
         spec.task.container.mounts =

@@ -1,8 +1,8 @@
 //! Tests the target that the leader adds, and the host paths that get snapshots.
 
-use skep_proto::model::Moment;
 use skep_proto::model::backup::NODES;
-use skep_proto::model::backup_policy::PROJECT_DATA_LABEL;
+use skep_proto::model::backup_policy::{PROJECT_DATA_LABEL, policy_label};
+use skep_proto::model::{Mode, Moment, ServiceSpec};
 
 use super::*;
 use crate::backups::{automatic, safety, targets};
@@ -92,32 +92,41 @@ fn volume_that_does_not_fit_is_soon_left_alone() {
     assert_eq!(minutes_with_snapshots(&mut unattended(""), 300, Duration::ZERO, false), [0, 1, 2, 6]);
 }
 
+/// Adds a service that has filled these host paths on node 1.
+fn fill_paths(world: &mut World, mut spec: ServiceSpec, mounts: &[(&str, &str)]) -> (ServiceId, ServiceSpec) {
+    for &(source, target) in mounts {
+        let kind = MountKind::Bind(Default::default());
+        let mount = Mount { kind, source: source.into(), target: target.into(), ..Mount::default() };
+        spec.task.container.mounts.push(mount);
+    }
+    let service = world.create(spec.clone());
+    for (id, (source, target)) in (7..).zip(mounts) {
+        let view = DataView::of_spec(&world.state, service, &spec);
+        let mark = DataMark { id: DataId::new(id), generation: 0, content: DataContent::Filled };
+        let claim = DataClaim { mark, ..view.new_claim(source, target, Slot::Replica(1), node_id(1)) };
+        world.apply(vec![Change::SetDataClaims(vec![claim])]);
+    }
+    (service, spec)
+}
+
+fn named(name: &str, spec: ServiceSpec) -> ServiceSpec {
+    ServiceSpec { name: ServiceName::new(name).unwrap(), ..spec }
+}
+
 #[test]
 fn only_host_paths_with_the_data_of_a_stack_get_snapshots() {
     for (mounts, relative, expected) in [
         (&[("/srv/shop/up", "/up")][..], "/up", &["/srv/shop/up"][..]),
-        (&[("/srv/up", "/up")], "", &[]),
+        (&[("/srv/up", "/up")], "", &["/srv/up"]),
         (&[("/srv/pg", "/var/lib/postgresql/data")], "", &["/srv/pg"]),
         (&[("/srv/es", "/usr/share/elasticsearch/data")], "", &["/srv/es"]),
         (&[("/var/lib/docker", "/var/lib/docker")], "", &[]),
         (&[("/srv/shop", "/app"), ("/srv/shop/up", "/up")], "/app:/up", &["/srv/shop", "/srv/shop/up"]),
     ] {
         let mut world = unattended("false");
-        let mut spec = replicated(1);
-        spec.name = ServiceName::new("other").unwrap();
+        let mut spec = named("other", replicated(1));
         spec.labels.insert(PROJECT_DATA_LABEL.to_owned(), relative.to_owned());
-        for &(source, target) in mounts {
-            let kind = MountKind::Bind(Default::default());
-            let mount = Mount { kind, source: source.into(), target: target.into(), ..Mount::default() };
-            spec.task.container.mounts.push(mount);
-        }
-        let service = world.create(spec.clone());
-        for (id, (source, target)) in (7..).zip(mounts) {
-            let view = DataView::of_spec(&world.state, service, &spec);
-            let mark = DataMark { id: DataId::new(id), generation: 0, content: DataContent::Filled };
-            let claim = DataClaim { mark, ..view.new_claim(source, target, Slot::Replica(1), node_id(1)) };
-            world.apply(vec![Change::SetDataClaims(vec![claim])]);
-        }
+        let (service, spec) = fill_paths(&mut world, spec, mounts);
         let covered = coverage::covered(&world.state);
         assert_eq!(Vec::from_iter(covered.values().map(|it| it.claim.source.as_str())), expected);
         let inner = crate::backups::host_paths::inner_paths(&world.state, mounts[0].0, Some(node_id(1)));
