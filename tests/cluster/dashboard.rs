@@ -82,6 +82,11 @@ fn browser_explains_and_changes_a_swarm_within_the_rights_of_its_user() {
     drop(server);
 }
 
+/// Ends the warning of a swarm with one manager and snapshots.
+fn fetch_recovery_key(manager: &Machine) {
+    wait_for_value("the recovery key", 0, || manager.skep(&["backup-target", "key", "nodes"]).code);
+}
+
 #[test]
 fn browser_starts_a_task_without_the_data_for_which_it_waits() {
     if !can_run() || !has_browser() {
@@ -94,6 +99,7 @@ fn browser_starts_a_task_without_the_data_for_which_it_waits() {
     skep(machine, &format!("node update --availability pause {own}"));
     create(machine, "--name db --mount src=rows,dst=/data", "touch /data/row; exec sleep 600");
     skep(machine, &format!("node update --availability active {own}"));
+    fetch_recovery_key(machine);
     let (_server, link) = serve(&swarm.network, machine);
     browser.open(&link);
     browser.see("No problems");
@@ -121,6 +127,7 @@ fn browser_takes_the_volumes_along_in_a_drain() {
     let browser = Browser::start(&swarm.network);
     create(machine, "--name db --mount src=rows,dst=/data", "echo $SKEP_NODE >>/data/nodes; exec sleep 600");
     let first = skep(machine, "service ps --format {{.Node}} db");
+    fetch_recovery_key(machine);
     let (_server, link) = serve(&swarm.network, machine);
     browser.open(&link);
     browser.see("No problems");

@@ -222,6 +222,8 @@ fn lost_node_returns_its_volume_and_its_paths_without_any_setting() {
     skep(manager, &format!("stack deploy -c {} shop", manager.scratch("compose.yaml").display())).ok();
     let status = || manager.column(&["backup-target", "ls"], "{{.Name}} {{.Status}} {{.Volumes}}");
     wait_for_value("the first snapshots", ["nodes ok 3/3"], status);
+    assert_eq!(skep(manager, "problems -q").out, "key/nodes\n");
+    skep(manager, "backup-target key nodes").ok();
     assert_eq!(skep(manager, "problems").ok(), "No problems.\n");
 
     worker.lose_power();

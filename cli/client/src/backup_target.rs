@@ -1,6 +1,6 @@
 //! `skep backup-target`: manages the places that get the snapshots of volumes and the state of the swarm.
 
-use std::io;
+use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 
 use anyhow::Context;
@@ -237,6 +237,28 @@ fn is_output_an_emptied_file() -> bool {
 async fn print_stored_key(daemon: &Daemon, name: &str) -> anyhow::Result<()> {
     let request = pb::BackupTargetRequest { name: name.to_owned(), force: false };
     print_exact(&format!("{}\n", daemon.backups().get_recovery_key(request).await?.into_inner().key))
+}
+
+/// Shows the key of the automatic target to a person, if only the single manager has it. The key does not exist
+/// before the second node, and the user of a joining worker may not read it. So a deploy is the first occasion.
+pub(crate) async fn offer_key(daemon: &Daemon) -> anyhow::Result<()> {
+    // Some CI systems give their commands a terminal, and keep its output.
+    let has_person = io::stdin().is_terminal() && io::stderr().is_terminal() && std::env::var_os("CI").is_none();
+    if !has_person {
+        return Ok(());
+    }
+    let listed = daemon.backups().list_backup_targets(pb::ListBackupTargetsRequest {}).await;
+    if !listed.is_ok_and(|reply| reply.get_ref().targets.iter().any(|it| it.is_key_at_risk)) {
+        return Ok(());
+    }
+    let request = pb::BackupTargetRequest { name: NODES.to_owned(), force: false };
+    // Only an admin gets the key.
+    let Ok(reply) = daemon.backups().get_recovery_key(request).await else { return Ok(()) };
+    print_to_stderr(&format!(
+        "NOTICE: other nodes keep encrypted snapshots of each volume, and only the manager has their recovery key; \
+         store it outside the swarm: {}",
+        reply.into_inner().key
+    ))
 }
 
 async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<()> {

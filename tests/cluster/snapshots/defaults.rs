@@ -1,8 +1,9 @@
 //! Tests the snapshots that other nodes keep without any target or schedule.
 
 use std::fs;
+use std::io::Read;
 
-use super::{DATABASE, file, read, skep, wait_for_start};
+use super::{DATABASE, assert_has, file, read, skep, snapshot, wait_for_start};
 use crate::support::swarm::Swarm;
 use crate::support::{Machine, SOON, can_run, wait_for, wait_for_value};
 
@@ -56,6 +57,7 @@ fn advice_for_a_pause_that_is_too_long_leads_to_the_first_snapshot() {
     // No machine reads this file in a millisecond.
     let script = "yes | head -c 40000000 >/d/table; while :; do echo >>/d/table; sleep 0.2; done";
     deploy(manager, script, "x-skep: {backup: false}");
+    wait_for("the key", SOON, || skep(manager, "backup-target key nodes").ok_unless(&["find backup target"]));
     let size = |machine: &Machine| fs::metadata(file(machine, "shop_data", "table")).map_or(0, |it| it.len());
     wait_for_value("the table", true, || swarm.machines.iter().any(|machine| size(machine) > 40_000_000));
     deploy(manager, script, "x-skep: {backup: {max_pause: 1ms}}");
@@ -73,4 +75,54 @@ fn advice_for_a_pause_that_is_too_long_leads_to_the_first_snapshot() {
         manager.skep(&Vec::from_iter(words.iter().map(String::as_str))).ok();
     }
     assert_eq!(skep(manager, "problems").ok(), "No problems.\n");
+}
+
+/// Deploys the last Compose file again on a terminal, and returns the output.
+fn deploy_on_terminal(manager: &Machine) -> String {
+    let terminal = nix::pty::openpty(None, None).unwrap();
+    let path = manager.scratch("compose.yaml").display().to_string();
+    let mut command = manager.skep_command(&["stack", "deploy", "-c", &path, "shop"]);
+    command.env_remove("CI").stdin(terminal.slave.try_clone().unwrap()).stderr(terminal.slave);
+    assert!(command.output().unwrap().status.success());
+    drop(command);
+    let mut shown = Vec::new();
+    // The end of a terminal is an error.
+    drop(fs::File::from(terminal.master).read_to_end(&mut shown));
+    String::from_utf8(shown).unwrap()
+}
+
+#[test]
+fn user_gets_the_key_and_the_pace_and_no_restore_that_brings_nothing_back() {
+    if !can_run() {
+        return;
+    }
+    let swarm = Swarm::new(1, 1);
+    let [manager, worker] = &swarm.machines[..] else { unreachable!() };
+    [manager, worker].iter().for_each(|machine| machine.import_busybox("tools"));
+    skep(manager, "node update --availability pause m1").ok();
+    deploy(manager, DATABASE, "");
+    wait_for_start(worker, "new");
+    let good = snapshot(manager, "shop_data");
+    assert_eq!(manager.column(&["volume", "ls", "--cluster"], "{{.Pace}}"), ["every 5 minutes"]);
+
+    assert_has(&skep(manager, "problems").out, "run `skep backup-target key nodes`");
+    let shown = deploy_on_terminal(manager);
+    assert!(!skep(manager, "problems -q").out.contains("key/"));
+    let key = skep(manager, "backup-target key nodes").ok();
+    assert_has(&shown, key.trim());
+    assert!(!deploy_on_terminal(manager).contains(key.trim()));
+
+    let tasks = worker.container_pids();
+    let refusal = || skep(manager, "volume snapshot restore shop_data").refused(1);
+    fs::remove_file(file(worker, "shop_data", "rows")).unwrap();
+    snapshot(manager, "shop_data");
+    let unchanged = refusal();
+    assert_has(&unchanged, "equals the present files, so nothing was changed");
+    assert_has(&unchanged, &format!("one of these: {good:.8} of "));
+    fs::remove_file(file(worker, "shop_data", "seen")).unwrap();
+    snapshot(manager, "shop_data");
+    assert_has(&refusal(), "has no files, so nothing was changed");
+    assert_eq!(worker.container_pids(), tasks);
+    skep(manager, &format!("volume snapshot restore shop_data {good:.8}")).ok();
+    assert_eq!(read(worker, "shop_data", "rows"), "new");
 }

@@ -164,7 +164,11 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     }
     let applied = applied?;
     notices.name_orphans(&applied)?;
-    follow(daemon, ("deploy", &flags.stack), &applied, &flags.wait).await
+    let exit = follow(daemon, ("deploy", &flags.stack), &applied, &flags.wait).await?;
+    if exit == Exit::Done && !flags.wait.quiet {
+        crate::backup_target::offer_key(daemon).await?;
+    }
+    Ok(exit)
 }
 
 /// Adds the registry logins to the request, and sends it to the managers.

@@ -50,6 +50,18 @@ pub(super) fn of_target(target: &pb::BackupTarget, now: u64) -> Option<Finding> 
     }
 }
 
+/// Returns the problem of a recovery key that no user has, once it opens a snapshot.
+pub(super) fn of_key(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> Option<Finding> {
+    let name = &target.name;
+    let has_snapshots = volumes.iter().filter_map(|it| it.status(name)).any(pb::RepositoryStatus::has_snapshot);
+    let title = "Only the manager has the recovery key of the snapshots";
+    let finding = Finding::new(format!("key/{name}"), Tone::Warning, title, "/ui/backups").because(
+        "the swarm has one manager; if it is lost, the snapshots on the other nodes cannot be read without the key",
+        &format!("run `skep backup-target key {name}`, and store the key outside the swarm"),
+    );
+    (target.is_key_at_risk && has_snapshots).then_some(finding)
+}
+
 /// Returns the problems of a volume. A read-only target is one problem for all of its volumes.
 pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget], now: u64) -> Vec<Finding> {
     if volume.name.is_empty() {

@@ -145,7 +145,9 @@ pub fn of_backups(targets: &[pb::BackupTarget], volumes: &[pb::VolumeBackup]) ->
     let now = now_ms();
     let in_targets = targets.iter().filter_map(|target| backups::of_target(target, now));
     let in_volumes = volumes.iter().flat_map(|volume| backups::of_volume(volume, targets, now));
-    in_targets.chain(in_volumes).chain(volumes.iter().filter_map(lost_data::of_returned_copy)).collect()
+    let keys = targets.iter().filter_map(|target| backups::of_key(target, volumes));
+    let returned = volumes.iter().filter_map(lost_data::of_returned_copy);
+    in_targets.chain(keys).chain(in_volumes).chain(pace::of_recoveries(volumes)).chain(returned).collect()
 }
 
 fn of_webhook(status: &pb::NotifyStatus) -> Option<Finding> {

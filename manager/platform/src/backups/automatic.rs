@@ -10,6 +10,7 @@ use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupTargetMode};
 
 use super::targets;
+use skep_manager_state::feature;
 use skep_manager_state::store::{Change, State};
 
 /// Returns the changes that add, pause, resume or withdraw the target. `secret` must serve nothing else,
@@ -77,4 +78,23 @@ pub(super) fn has_chosen_target(state: &State) -> bool {
 /// Returns whether a name is that of the automatic target while it rests.
 pub(super) fn is_dormant(state: &State, name: &str) -> bool {
     state.backup_target(name).is_some_and(pb::BackupTarget::is_dormant)
+}
+
+/// Returns whether the loss of one machine would leave snapshots that no user can open. Each other target has the
+/// state of the swarm, and so this key too.
+pub(super) fn is_key_at_risk(state: &State, target: &pb::BackupTarget) -> bool {
+    let is_only_target = target.is_active() && state.backup_targets().all(|it| it.is_automatic() || !it.is_active());
+    let has_one_manager = state.managers().nth(1).is_none();
+    is_key_unknown(state, target) && is_only_target && has_one_manager
+}
+
+/// Returns whether no user has the key of a target. Below the newest level, the managers cannot store a fetch.
+fn is_key_unknown(state: &State, target: &pb::BackupTarget) -> bool {
+    target.is_automatic() && !target.is_key_known && state.feature_level() >= feature::NEWEST
+}
+
+/// Returns the change after a user has fetched the key of a target.
+pub(super) fn after_key_fetch(state: &State, name: &str) -> Option<Change> {
+    let target = state.backup_target(name).filter(|it| is_key_unknown(state, it))?;
+    Some(Change::put_backup(Record::Target(pb::BackupTarget { is_key_known: true, ..target.clone() })))
 }

@@ -8,6 +8,7 @@ use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupTargetMode};
 
 use super::{SnapshotError, automatic};
+use skep_manager_state::feature;
 use skep_manager_state::store::{Change, State};
 
 /// The checks must read all data of a target within this many days.
@@ -64,6 +65,7 @@ pub(super) fn requested(
         created_at: now.0,
         check_days: check_days.unwrap_or(0),
         secrets: Some(secrets),
+        is_key_known: state.feature_level() >= feature::NEWEST,
         ..Default::default()
     })
 }

@@ -76,8 +76,12 @@ impl BackupService {
     }
 
     fn targets(&self) -> RpcResult<pb::BackupTargets> {
-        let targets = self.store.read().backup_targets().map(pb::BackupTarget::without_secrets).collect();
-        Ok(Response::new(pb::BackupTargets { targets }))
+        let state = self.store.read();
+        let shown = |it: &pb::BackupTarget| pb::BackupTarget {
+            is_key_at_risk: automatic::is_key_at_risk(&state, it),
+            ..it.without_secrets()
+        };
+        Ok(Response::new(pb::BackupTargets { targets: state.backup_targets().map(shown).collect() }))
     }
 
     /// Lets each node confirm that it sees the same folder as the leader. Returns warnings.
@@ -241,6 +245,12 @@ impl Backups for BackupService {
     async fn get_recovery_key(&self, request: Request<pb::BackupTargetRequest>) -> RpcResult<pb::TargetRecoveryKey> {
         let (_, request) = self.admit(request)?;
         let key = targets::find(&self.store.read(), &request.name)?.recovery_key().to_owned();
+        let store = self.store.unreviewed(Exemption::FetchedKey);
+        let noted = write(&store, |state| Ok(Vec::from_iter(automatic::after_key_fetch(state, &request.name)))).await;
+        // A user may need the key most while the managers are failing.
+        if let Err(error) = noted {
+            tracing::warn!(%error, "the fetch of a recovery key cannot be recorded");
+        }
         Ok(Response::new(pb::TargetRecoveryKey { key }))
     }
 

@@ -138,6 +138,73 @@ fn only_host_paths_with_the_data_of_a_stack_get_snapshots() {
 }
 
 #[test]
+fn host_path_that_ties_a_task_gets_snapshots_or_is_a_problem_unless_it_is_the_machines() {
+    let (one, two) = (Mode::Replicated { replicas: 1 }, Mode::Replicated { replicas: 2 });
+    for (source, mode, policy, expected) in [
+        ("/srv/gitea", one, "", "snapshots"),
+        ("/srv/gitea", one, "false", ""),
+        ("/srv/gitea", two, "", "problem"),
+        ("/srv/gitea", two, "true", "snapshots"),
+        ("/srv/gitea", two, "false", ""),
+        ("/srv/agent", Mode::Global, "", ""),
+        ("/srv/gitea/app.ini", one, "", ""),
+        ("/home/ann", one, "", "problem"),
+        ("/etc/letsencrypt", one, "", "problem"),
+        ("/etc/letsencrypt", one, "true", "snapshots"),
+        ("/var/log", one, "", ""),
+        ("/var/lib/docker/containers", one, "", ""),
+        ("/", one, "", ""),
+        ("/etc", one, "true", ""),
+    ] {
+        let mut world = unattended("false");
+        let mut spec = named("other", ServiceSpec { mode, ..replicated(1) });
+        if !policy.is_empty() {
+            spec.labels.insert(policy_label("/data"), policy.to_owned());
+        }
+        fill_paths(&mut world, spec, &[(source, "/data")]);
+        let found = [
+            "snapshots".repeat(coverage::covered(&world.state).len()),
+            "problem".repeat(coverage::uncovered_records(&world.state).len()),
+        ];
+        assert_eq!(found.concat(), expected, "{source} {mode:?} {policy}");
+    }
+}
+
+#[test]
+fn host_path_is_no_problem_if_another_service_brings_it_snapshots() {
+    let mut world = unattended("false");
+    fill_paths(&mut world, named("site", replicated(2)), &[("/srv/up", "/up")]);
+    assert_eq!(coverage::uncovered_records(&world.state).len(), 1);
+    fill_paths(&mut world, named("worker", replicated(1)), &[("/srv/up", "/up")]);
+    lead(&mut world);
+    assert_eq!(coverage::uncovered_records(&world.state), []);
+}
+
+#[test]
+fn key_is_at_risk_until_a_user_fetches_it_or_another_target_has_it() {
+    let is_at_risk = |world: &World| automatic::is_key_at_risk(&world.state, world.state.backup_target(NODES).unwrap());
+    let mut world = database("");
+    attend(&mut world);
+    assert!(!is_at_risk(&world));
+    remove_target(&mut world, "safe");
+    assert!(is_at_risk(&world));
+    world.apply(Vec::from_iter(automatic::after_key_fetch(&world.state, NODES)));
+    assert!(!is_at_risk(&world));
+    assert!(automatic::after_key_fetch(&world.state, NODES).is_none());
+}
+
+#[test]
+fn failed_snapshot_keeps_no_empty_volume_from_its_removal() {
+    let mut world = database("");
+    let job = pb::BackupJob { node: node_id(1).to_bytes(), error: "full".into(), ..Default::default() };
+    assert!(safety::removal_outcome(&world.state, &job, "db").unwrap().has_failed());
+    let Node { id: node, status, mut description, .. } = Node::clone(world.state.node(node_id(1)).unwrap());
+    description.data.marks.sources.get_mut("db").unwrap().content = DataContent::Empty;
+    world.apply(vec![Change::SetNodeStatus { node, status, description: Some(Box::new(description)) }]);
+    assert_eq!(safety::removal_outcome(&world.state, &job, "db"), None);
+}
+
+#[test]
 fn advice_after_a_removal_does_not_replace_the_copy_in_use() {
     let world = database("");
     for (data_id, expected) in [(1, "restore db 01234567"), (9, "restore db 01234567 --as removed-01234567")] {

@@ -65,6 +65,8 @@ pub enum Exemption {
     FoundDamage,
     /// The leader orders a snapshot before a removal. The right to remove the volume covers it.
     SafetySnapshot,
+    /// The leader notes that a user has fetched a recovery key. The call has its own audit record.
+    FetchedKey,
     /// The daemon of a manager reports a step of a git follower. No token may make this call.
     FollowerReport,
 }
