@@ -76,8 +76,8 @@ mod tests {
 
     #[test]
     fn slow_pace_is_named_once() {
-        let note = "the snapshots of volumes db, wal on n1 are taken only every 7 minutes, because each snapshot pauses \
-                    the services for 1.7s; to get more, set `tar_command`";
+        let note = "the snapshots of volumes db, wal on n1 are taken only every 7 minutes, because each snapshot \
+                    pauses the services for 1.7s; to get more, set `tar_command`";
         let problem = "A recovery of volumes db, wal on n1 loses up to 9 minutes of writes: `recover_after` asks for a \
                        snapshot each minute, but gets one every 7 minutes, because each snapshot takes 1m20s (each \
                        snapshot pauses the services for 1.7s)";
