@@ -25,7 +25,9 @@ pub use capture::{
 pub use error::{RepoError, RepoErrorKind};
 pub use format::{ContentId, RepositoryKey};
 pub use job::Meter;
-pub use repository::{CheckOptions, CheckSummary, PruneReport, Repository, SnapshotInfo, SnapshotList};
+pub use repository::{
+    CheckOptions, CheckSummary, PruneReport, Repository, RepositorySpace, SnapshotInfo, SnapshotList, TrimGoal,
+};
 pub use restore::{LostFiles, Replicas};
 pub use skep_wire::backup::new_recovery_key;
 pub use storage::{

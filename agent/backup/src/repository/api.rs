@@ -23,6 +23,7 @@ pub struct Repository {
     pub(super) storage: Arc<dyn Storage>,
     pub(super) path: String,
     pub(super) key: RepositoryKey,
+    pub(super) has_lease: bool,
     /// All clones share it.
     damage: Arc<Mutex<Option<RepoError>>>,
 }
@@ -30,7 +31,13 @@ pub struct Repository {
 impl Repository {
     /// Returns the repository in the folder `path` of a storage. It need not exist yet.
     pub fn new(storage: Arc<dyn Storage>, path: &str, key: RepositoryKey) -> Self {
-        Self { storage: retrying(storage), path: path.into(), key, damage: Arc::default() }
+        Self { storage: retrying(storage), path: path.into(), key, has_lease: false, damage: Arc::default() }
+    }
+
+    /// Says that no other Skep process can write meanwhile. The locks that a lost machine has left then block nothing.
+    #[must_use]
+    pub fn with_lease(self) -> Self {
+        Self { has_lease: true, ..self }
     }
 
     /// Opens an existing repository. If no key file opens it, tries the key that [`RepositoryKey::derive`]
@@ -44,7 +51,13 @@ impl Repository {
         let password = password.to_owned();
         Job::run(&Meter::default(), move |job| {
             let open = |key| {
-                let repository = Self { storage: storage.clone(), path: path.clone(), key, damage: Arc::default() };
+                let repository = Self {
+                    storage: storage.clone(),
+                    path: path.clone(),
+                    key,
+                    has_lease: false,
+                    damage: Arc::default(),
+                };
                 RepoFiles::open(repository.clone(), job.clone()).map(|_| repository)
             };
             for object in job.wait(storage.list(&format!("{path}/{}", Section::Keys)))?.iter().take(KEYS_MAX) {

@@ -157,6 +157,10 @@ impl RepoFiles {
         &self.repository.path
     }
 
+    pub(super) fn has_lease(&self) -> bool {
+        self.repository.has_lease
+    }
+
     pub(super) fn note_damage(&self, error: RepoError) {
         self.repository.note_damage(error);
     }

@@ -20,6 +20,14 @@ pub(super) struct PackNotes {
     /// The packs that should be removed or repacked, and since when.
     pub(super) marked: BTreeMap<ContentId, JsonTime>,
     pub(super) damaged: BTreeSet<ContentId>,
+    pub(super) trim: Option<TrimMark>,
+}
+
+/// The time of the last trim, and the size of the packs above which the next one is due.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct TrimMark {
+    pub(super) at: JsonTime,
+    pub(super) next_above_bytes: u64,
 }
 
 pub(super) struct Inventory {
@@ -50,6 +58,7 @@ impl Inventory {
         for file in found.values().flatten() {
             notes.marked.extend(&file.marked);
             notes.damaged.extend(&file.damaged);
+            notes.trim = notes.trim.max(file.trim);
         }
         Ok(Self { index_files, stored, archived, notes, searches: false, note_files: found.into_keys().collect() })
     }

@@ -60,7 +60,7 @@ impl LockFile {
         }
     }
 
-    fn is_stale(&self, own: &Self) -> bool {
+    fn is_stale(&self, own: &Self, has_lease: bool) -> bool {
         let age = own.time.0.duration_since(self.time.0);
         // Skep notices the loss of its lock before it does harm. Other programs may not.
         let Some(run) = self.skep_run else { return age > STALE_AGE };
@@ -69,7 +69,7 @@ impl LockFile {
             return !RUNS.lock().contains(&run);
         }
         let has_ended = || Pid::from_raw(self.pid.max(0)).is_none_or(|pid| test_kill_process(pid) == Err(Errno::SRCH));
-        age.abs() > STALE_AGE || (is_local && has_ended())
+        has_lease || age.abs() > STALE_AGE || (is_local && has_ended())
     }
 
     /// Removes stale locks, and fails if another lock excludes this one.
@@ -82,7 +82,7 @@ impl LockFile {
             let loaded = unless(RepoErrorKind::Damaged, files.load::<Self>(Section::Locks, id));
             // A lock that has vanished may have a successor, which the list lacks.
             let Some(other) = unless(RepoErrorKind::NotFound, loaded)? else { return locked("another program") };
-            match other.filter(|other| !other.is_stale(self)) {
+            match other.filter(|other| !other.is_stale(self, files.has_lease())) {
                 None => files.delete(Section::Locks, &[id])?,
                 Some(other) if other.skep_run.is_some() && other.skep_run == self.skep_run => {}
                 Some(other) if other.exclusive || self.exclusive => {
@@ -199,7 +199,8 @@ mod tests {
         ] {
             let time = JsonTime(own.time.0 - SignedDuration::from_mins(minutes));
             let lock = LockFile { time, hostname: hostname.into(), pid, skep_run, ..own.clone() };
-            assert_eq!(lock.is_stale(&own), expected, "{hostname} {pid} {skep_run:?} {minutes}");
+            assert_eq!(lock.is_stale(&own, false), expected, "{hostname} {pid} {skep_run:?} {minutes}");
+            assert_eq!(lock.is_stale(&own, true), expected || skep_run == ended, "{hostname} {pid} with a lease");
         }
     }
 }

@@ -11,6 +11,9 @@
 //! damaged. So the next snapshot is complete again. The headers of the packs replace a lost index, and
 //! a writer replaces a lost config or key file. [`Repository::damage`] tells what an operation has met.
 //!
+//! **Room.** A prune waits for a grace period, and then repacks all at once. A trim (`trim`) frees room at
+//! once, and keeps to a limit meanwhile.
+//!
 //! Start reading in `api`.
 
 mod api;
@@ -24,6 +27,7 @@ mod reader;
 mod replicas;
 mod snapshot;
 mod space;
+mod trim;
 mod writer;
 
 pub use self::api::Repository;
@@ -34,4 +38,5 @@ pub(crate) use self::reader::each_entry;
 pub(crate) use self::replicas::ReplicaReader;
 pub(crate) use self::snapshot::{SnapshotFile, SnapshotTotals};
 pub use self::snapshot::{SnapshotInfo, SnapshotList};
+pub use self::trim::{RepositorySpace, TrimGoal};
 pub(crate) use self::writer::SnapshotWriter;

@@ -9,7 +9,8 @@ use std::time::Duration;
 use super::files::Section;
 use super::inventory::{Inventory, PackNotes};
 use super::lock::{LockMode, RepoLock};
-use super::reader::BlobReader;
+use super::reader::{BlobReader, PackFacts};
+use super::trim::PackUse;
 use super::writer::{INDEX_BLOBS, PackWriter};
 use super::{RepoFiles, SnapshotFile};
 use crate::error::{RepoError, RepoErrorKind, Result, unless};
@@ -33,34 +34,26 @@ pub struct PruneReport {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Waste {
+pub(super) enum Waste {
     Whole,
     Part,
 }
 
-struct Pruner<'a> {
+pub(super) struct Pruner<'a> {
     files: &'a RepoFiles,
     lock: RepoLock,
     inventory: Inventory,
     reader: BlobReader,
     /// For each of the reader's places: whether a snapshot needs it.
     used: Vec<bool>,
-    notes: PackNotes,
+    pub(super) notes: PackNotes,
     deleted: BTreeSet<ContentId>,
+    added_packs: Vec<ContentId>,
     added_bytes: u64,
 }
 
 pub(super) fn prune(files: &RepoFiles, expected: &[ContentId], grace: Duration) -> Result<PruneReport> {
-    let lock = RepoLock::acquire(files, LockMode::Exclusive)?;
-    let trees = all_top_trees(files, expected)?;
-    let inventory = Inventory::load(files)?;
-    let reader = BlobReader::new(files, &inventory)?;
-    let mut used = vec![false; reader.places.len()];
-    for tree in trees {
-        mark_used(&reader, tree, 0, &mut used)?;
-    }
-    let notes = PackNotes { marked: BTreeMap::new(), damaged: inventory.notes.damaged.clone() };
-    Pruner { files, lock, inventory, reader, used, notes, deleted: BTreeSet::new(), added_bytes: 0 }.run(grace)
+    Pruner::open(files, expected)?.run(grace)
 }
 
 /// Returns the trees of all snapshots. Fails if the target may have hidden one.
@@ -92,21 +85,47 @@ pub(super) fn all_top_trees(files: &RepoFiles, expected: &[ContentId]) -> Result
     Ok(snapshots.values().map(|snapshot| snapshot.tree).collect())
 }
 
-fn mark_used(reader: &BlobReader, tree: ContentId, depth: usize, used: &mut [bool]) -> Result<()> {
-    if std::mem::replace(&mut used[reader.find(BlobKind::Tree, tree)?], true) {
-        return Ok(());
+/// Marks the blobs of a tree. Returns the stored size of those that had no mark yet.
+pub(super) fn mark_used(reader: &BlobReader, tree: ContentId, depth: usize, used: &mut [bool]) -> Result<u64> {
+    let position = reader.find(BlobKind::Tree, tree)?;
+    if std::mem::replace(&mut used[position], true) {
+        return Ok(0);
     }
+    let mut bytes = u64::from(reader.places[position].length);
     reader.each_node(tree, depth, &mut |node| {
         for &id in node.pieces() {
-            used[reader.find(BlobKind::Data, id)?] = true;
+            let position = reader.find(BlobKind::Data, id)?;
+            if !std::mem::replace(&mut used[position], true) {
+                bytes += u64::from(reader.places[position].length);
+            }
         }
-        node.subtree.map_or(Ok(()), |subtree| mark_used(reader, subtree, depth + 1, used))
-    })
+        if let Some(subtree) = node.subtree {
+            bytes += mark_used(reader, subtree, depth + 1, used)?;
+        }
+        Ok(())
+    })?;
+    Ok(bytes)
 }
 
-impl Pruner<'_> {
+impl<'a> Pruner<'a> {
+    /// Locks the repository, and finds the blobs that its snapshots need.
+    pub(super) fn open(files: &'a RepoFiles, expected: &[ContentId]) -> Result<Self> {
+        let lock = RepoLock::acquire(files, LockMode::Exclusive)?;
+        let trees = all_top_trees(files, expected)?;
+        let inventory = Inventory::load(files)?;
+        let reader = BlobReader::new(files, &inventory)?;
+        let mut used = vec![false; reader.places.len()];
+        for tree in trees {
+            mark_used(&reader, tree, 0, &mut used)?;
+        }
+        let notes = PackNotes { marked: BTreeMap::new(), ..inventory.notes.clone() };
+        let (deleted, added_packs) = Default::default();
+        let mut pruner = Self { files, lock, inventory, reader, used, notes, deleted, added_packs, added_bytes: 0 };
+        pruner.keep_needed_copies()?;
+        Ok(pruner)
+    }
+
     fn run(mut self, grace: Duration) -> Result<PruneReport> {
-        self.keep_needed_copies()?;
         let now = JsonTime::now();
         let mut unused = BTreeSet::new();
         let mut wasteful = BTreeSet::new();
@@ -117,25 +136,41 @@ impl Pruner<'_> {
                 if waste == Waste::Whole { &mut unused } else { &mut wasteful }.insert(id);
             }
         }
-        self.files.delete_partial_packs()?;
-        let faults = &self.reader.faults;
-        let is_scattered = self.inventory.index_files.len() > self.used.len() / INDEX_BLOBS + SMALL_FILES_MAX;
         // Unused packs go first. In a nearly full target, that makes room for the repacking.
-        if !unused.is_empty() || is_scattered || faults.has_duplicates || !faults.damaged_files.is_empty() {
-            self.remove(unused)?;
-        }
+        self.remove_unused(unused)?;
         if !wasteful.is_empty() {
             self.remove(wasteful)?;
         }
+        self.finish()
+    }
+
+    /// Removes packs without a used blob, and repairs the index.
+    pub(super) fn remove_unused(&mut self, unused: BTreeSet<ContentId>) -> Result<()> {
+        self.files.delete_partial_packs()?;
+        let faults = &self.reader.faults;
+        let is_scattered = self.inventory.index_files.len() > self.used.len() / INDEX_BLOBS + SMALL_FILES_MAX;
+        if !unused.is_empty() || is_scattered || faults.has_duplicates || !faults.damaged_files.is_empty() {
+            self.remove(unused)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the size of all packs.
+    pub(super) fn stored_bytes(&self) -> u64 {
+        let left = self.inventory.stored.iter().filter(|(id, _)| !self.deleted.contains(id));
+        left.map(|(_, size)| size).sum::<u64>() + self.added_bytes
+    }
+
+    /// Stores the notes.
+    pub(super) fn finish(mut self) -> Result<PruneReport> {
         self.notes.marked.retain(|id, _| !self.deleted.contains(id));
         self.notes.damaged.retain(|id| !self.deleted.contains(id));
         self.inventory.save_notes(self.files, &self.notes)?;
-        let stored = &self.inventory.stored;
-        let deleted_bytes: u64 = self.deleted.iter().filter_map(|id| stored.get(id)).sum();
+        let stored_bytes = self.stored_bytes();
         Ok(PruneReport {
             deleted_packs: self.deleted.len() as u64,
-            freed_bytes: deleted_bytes.saturating_sub(self.added_bytes),
-            stored_bytes: stored.values().sum::<u64>() - deleted_bytes + self.added_bytes,
+            freed_bytes: self.inventory.stored.values().sum::<u64>().saturating_sub(stored_bytes),
+            stored_bytes,
         })
     }
 
@@ -155,19 +190,31 @@ impl Pruner<'_> {
         Ok(())
     }
 
-    /// Returns the packs that should go. These include the packs that no index lists.
-    fn waste(&self) -> BTreeMap<ContentId, Waste> {
+    /// Returns the use of each of the reader's packs.
+    fn uses(&self) -> impl Iterator<Item = (&PackFacts, PackUse)> {
         let packs = &self.reader.packs;
         let mut used_bytes = vec![0; packs.len()];
         for (place, _) in self.reader.places.iter().zip(&self.used).filter(|(_, is_used)| **is_used) {
             used_bytes[place.pack as usize] += u64::from(place.length);
         }
         let merges = packs.iter().filter(|pack| pack.size < SMALL_PACK_BYTES).count() > SMALL_FILES_MAX;
+        packs.iter().zip(used_bytes).map(move |(pack, used_bytes)| {
+            let is_small = merges && pack.size < SMALL_PACK_BYTES;
+            (pack, PackUse { id: pack.id, used_bytes, blob_bytes: pack.blob_bytes, is_small })
+        })
+    }
+
+    /// Returns the packs that could be repacked.
+    pub(super) fn partly_used(&self) -> Vec<PackUse> {
+        self.uses().filter(|(pack, it)| pack.is_sound && it.used_bytes > 0).map(|(_, it)| it).collect()
+    }
+
+    /// Returns the packs that should go. These include the packs that no index lists.
+    pub(super) fn waste(&self) -> BTreeMap<ContentId, Waste> {
         let mut waste: BTreeMap<_, _> = self.inventory.stored.keys().map(|id| (*id, Waste::Whole)).collect();
-        for (pack, used) in packs.iter().zip(used_bytes) {
-            let is_wasteful =
-                used * 100 < pack.blob_bytes * USED_PERCENT_MIN || (merges && pack.size < SMALL_PACK_BYTES);
-            match used {
+        for (pack, PackUse { used_bytes, is_small, .. }) in self.uses() {
+            let is_wasteful = is_small || used_bytes * 100 < pack.blob_bytes * USED_PERCENT_MIN;
+            match used_bytes {
                 0 => waste.insert(pack.id, Waste::Whole),
                 _ if is_wasteful && pack.is_sound => waste.insert(pack.id, Waste::Part),
                 _ => waste.remove(&pack.id),
@@ -177,9 +224,10 @@ impl Pruner<'_> {
     }
 
     /// Writes a new index without these packs, and then removes the old index and the packs.
-    fn remove(&mut self, mut packs: BTreeSet<ContentId>) -> Result<()> {
+    pub(super) fn remove(&mut self, mut packs: BTreeSet<ContentId>) -> Result<()> {
         let mut writer = PackWriter::new(self.files.clone());
         let mut unseen: BTreeSet<_> = self.reader.packs.iter().map(|pack| pack.id).collect();
+        unseen.extend(&self.added_packs);
         let mut damaged = Vec::new();
         self.inventory.each_pack(self.files, &mut |pack, _| {
             if !unseen.remove(&pack.id) {
@@ -202,6 +250,7 @@ impl Pruner<'_> {
         self.files.delete(Section::Index, &self.inventory.index_files)?;
         self.files.delete(Section::Data, &Vec::from_iter(packs.iter().copied()))?;
         self.inventory.index_files = writer.index_files;
+        self.added_packs.extend(writer.added_packs);
         self.added_bytes += writer.added_bytes;
         self.deleted.extend(packs);
         self.notes.damaged.extend(damaged);

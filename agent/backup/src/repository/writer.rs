@@ -28,6 +28,7 @@ pub(super) struct PackWriter {
     index: IndexFile,
     index_blobs: usize,
     pub(super) index_files: Vec<ContentId>,
+    pub(super) added_packs: Vec<ContentId>,
     pub(super) added_bytes: u64,
 }
 
@@ -41,6 +42,7 @@ impl PackWriter {
             index: IndexFile::default(),
             index_blobs: 0,
             index_files: Vec::new(),
+            added_packs: Vec::new(),
             added_bytes: 0,
         }
     }
@@ -84,6 +86,7 @@ impl PackWriter {
     fn upload(&mut self, builder: PackBuilder) -> Result<()> {
         let (pack, bytes) = builder.finish(self.files.key())?;
         self.wait_for_uploads(UPLOADS - 1)?;
+        self.added_packs.push(pack.id);
         self.added_bytes += pack.size();
         let files = self.files.clone();
         self.uploads.push_back(AbortOnDropHandle::new(self.files.job.runtime.spawn(async move {

@@ -3,8 +3,9 @@
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
+use parking_lot::Mutex;
 use rustix::fs::{XattrFlags, lsetxattr};
 use skep_backup::*;
 
@@ -155,4 +156,45 @@ async fn password_that_restic_has_changed_is_reported_and_stays() {
     bed.sh("rm -r target/db/keys");
     bed.snapshot().await.unwrap();
     run(&mut bed.restic("snapshots"));
+}
+
+#[tokio::test]
+async fn trim_keeps_to_its_peak_and_restic_accepts_the_result() {
+    const PIECE: usize = 64 << 10;
+    if lacks(&["restic"]) {
+        return;
+    }
+    let bed = Bed::new().await;
+    // Each of twelve packs keeps two of its eight pieces.
+    let mut ids = Vec::new();
+    for round in 0..12 {
+        bed.write(&format!("lasting{round}"), 2 * PIECE);
+        bed.write("passing", 6 * PIECE);
+        ids.insert(0, bed.snapshot().await.unwrap().id);
+    }
+    let meter = Meter::default();
+    let usage = bed.repository.usage(&ids[..2], &meter).await.unwrap();
+    assert_eq!(Vec::from_iter(usage.iter().map(|bytes| bytes / PIECE as u64)), [30, 6]);
+    bed.repository.forget(&ids[1..]).await.unwrap();
+
+    let stored = bed.repository.space().await.unwrap().stored_bytes;
+    let goal = TrimGoal { stored_bytes: 0, peak_bytes: stored + 3 * PIECE as u64, growth_bytes: 7 };
+    let root = bed.path("target/db");
+    let sizes = Arc::new(Mutex::new(Vec::new()));
+    let seen = sizes.clone();
+    bed.set_faults(move |verb, name| {
+        if verb == "delete" && name.contains("/index/") {
+            let packs = sh(&root, "find data -type f -printf '%s\\n'");
+            seen.lock().push(packs.lines().map(|size| size.parse::<u64>().unwrap()).sum::<u64>());
+        }
+        None
+    });
+    let after = bed.repository.trim(&ids[..1], goal, &meter).await.unwrap().stored_bytes;
+    let peak = sizes.lock().iter().copied().max().unwrap();
+    assert!((stored..=goal.peak_bytes).contains(&peak), "{peak} of {stored}");
+    assert_eq!(after / PIECE as u64, 30);
+    let space = bed.repository.space().await.unwrap();
+    assert_eq!((space.stored_bytes, space.trim_above_bytes), (after, after + 7));
+    run(&mut bed.restic("check --read-data"));
+    bed.assert_is_current(ids[0]).await;
 }
