@@ -8,9 +8,12 @@
 //!   only when its last object is written, and a pause ends with the daemon.
 //! - **Trackers** of large volumes outlive their jobs, and end with the daemon (`tracking.rs`).
 //! - **Damage.** Each job reports the damage that it meets. The next snapshot heals it (`mending.rs`).
+//! - **Room.** After a snapshot on a holder, the node forgets the oldest snapshots that exceed the budget or the
+//!   room there, and frees their data (`room.rs`, `budget.rs`). Other targets free expired data in the daily checks.
 //!
 //! Read next: `worker.rs` for the loop, then `snapshot.rs`, `restore.rs` and `install.rs`.
 
+mod budget;
 mod check;
 mod command;
 mod comparison;
@@ -26,6 +29,7 @@ mod pause;
 mod permits;
 mod restore;
 mod retention;
+mod room;
 mod snapshot;
 mod target_rules;
 mod targets;

@@ -98,7 +98,9 @@ impl Targets {
         if needs_writer(job, &target) {
             check_writer(Arc::clone(&storage), &target).await?;
         }
-        Ok(Repository::new(storage, &path, RepositoryKey::from_bytes(&grant.key)?))
+        let repository = Repository::new(storage, &path, RepositoryKey::from_bytes(&grant.key)?);
+        // Only this swarm reaches its holders, and it gives a repository to one job at a time.
+        Ok(if target.is_nodes() { repository.with_lease() } else { repository })
     }
 }
 

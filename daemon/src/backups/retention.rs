@@ -7,7 +7,7 @@ const DAY_MS: u64 = 24 * 3_600_000;
 
 /// A snapshot that no schedule has ordered stays at least this long: seven days after the day in which it
 /// can stand in for a safety snapshot.
-const PROTECTED_MS: u64 = 8 * DAY_MS;
+pub(super) const PROTECTED_MS: u64 = 8 * DAY_MS;
 
 /// Returns the policy of a volume in a job. An unreadable one lets nothing expire.
 pub(super) fn policy(text: &str) -> BackupPolicy {

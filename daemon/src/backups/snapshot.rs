@@ -103,7 +103,7 @@ fn with_remedy(error: RepoError, job: &pb::BackupJob) -> RepoError {
     refused(format!("{error}{cause}; {remedy}, or set tar_command or `mode: live` in x-skep.backup"))
 }
 
-async fn list(repository: &Repository) -> RepoResult<Vec<pb::VolumeSnapshot>> {
+pub(super) async fn list(repository: &Repository) -> RepoResult<Vec<pb::VolumeSnapshot>> {
     Ok(repository.snapshots().await?.snapshots.iter().map(describe).collect())
 }
 
@@ -274,6 +274,9 @@ impl BackupWorker {
         let repositories = self.open_all(job).await.concat();
         for (place, repository) in open_places(&mut job.volumes).into_iter().zip(repositories) {
             let listed = list(&repository).await?;
+            if place.removes_all {
+                place.removed = listed.iter().map(|it| it.id.clone()).collect();
+            }
             let is_whole = repository.check_listing().await;
             repository.forget(&content_ids(&place.removed)?).await?;
             let Some(left) = retention::left_by_removal(&listed, place) else {

@@ -95,6 +95,12 @@ impl Targets {
         }
     }
 
+    /// Returns the bytes that the holder of a repository still accepts, if it tells.
+    pub(super) async fn room_on_holder(&self, backup: &str, place: &pb::JobRepository) -> RepoResult<Option<i64>> {
+        let path = place.target.clone().unwrap_or_default().repository_path(backup);
+        self.holder.room_bytes(&place.holder, &path).await
+    }
+
     pub(super) async fn repository(
         &self,
         target: &pb::BackupTarget,

@@ -147,7 +147,11 @@ impl BackupWorker {
 
     async fn do_step(&self, step: JobStep, job: &mut pb::BackupJob, meter: &Meter) -> RepoResult<()> {
         match step {
-            JobStep::Snapshot => self.snapshot(job, meter).await,
+            JobStep::Snapshot => {
+                self.snapshot(job, meter).await?;
+                self.make_room(job, meter).await;
+                Ok(())
+            }
             JobStep::Check => self.check(job, meter).await,
             JobStep::Download => self.download(job, meter).await,
             JobStep::Install => self.install(job).await,

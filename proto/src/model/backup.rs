@@ -11,6 +11,9 @@ pub const NODES: &str = "nodes";
 /// The label of a template in a trial restore, with the addresses that its tasks may reach. No stored service has it.
 pub const TRIAL_LABEL: &str = "skep.template.trial";
 
+/// The automatic target deletes the snapshots of a removed stack after this many days.
+pub const REMOVED_KEPT_DAYS: u32 = 30;
+
 const CHECK_DAYS_DEFAULT: u32 = 30;
 
 impl fmt::Debug for pb::BackupSecrets {
@@ -133,6 +136,11 @@ impl pb::VolumeBackup {
     #[must_use]
     pub fn saved_at(&self) -> Option<u64> {
         self.repositories.iter().map(|status| status.saved_at).filter(|at| *at > 0).max()
+    }
+
+    /// Returns the statuses of the targets with a snapshot that outlasts the loss of the volume's node.
+    pub fn saved_elsewhere(&self) -> impl Iterator<Item = &pb::RepositoryStatus> {
+        self.repositories.iter().filter(|it| it.has_snapshot() && (it.holder.is_empty() || it.holder != self.node))
     }
 
     /// Returns the status in one target.

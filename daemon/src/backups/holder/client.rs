@@ -45,8 +45,18 @@ fn unreachable(holder_name: &str, error: &io::Error) -> RepoError {
 impl Holder {
     /// Returns the storage for the repository at `path` on the node `holder`.
     pub(in crate::backups) fn storage(self: &Arc<Self>, holder: &[u8], path: &str) -> RepoResult<Arc<dyn Storage>> {
+        Ok(Arc::new(self.held_storage(holder, path)?))
+    }
+
+    /// Asks a holder how many bytes it still accepts. A holder of the last release does not tell.
+    pub(in crate::backups) async fn room_bytes(self: &Arc<Self>, holder: &[u8], path: &str) -> RepoResult<Option<i64>> {
+        let (storage, folder) = (self.held_storage(holder, path)?, format!("{path}/locks"));
+        Ok(storage.call(TargetMethod::List, &folder, pb::HolderCall::default()).await?.room_bytes)
+    }
+
+    fn held_storage(self: &Arc<Self>, holder: &[u8], path: &str) -> RepoResult<HeldStorage> {
         let holder = NodeId::from_bytes(holder).map_err(|_| refused("no other node has a copy yet"))?;
-        Ok(Arc::new(HeldStorage { own: Arc::clone(self), holder, path: path.to_owned(), link: Mutex::default() }))
+        Ok(HeldStorage { own: Arc::clone(self), holder, path: path.to_owned(), link: Mutex::default() })
     }
 }
 

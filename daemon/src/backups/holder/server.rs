@@ -32,7 +32,7 @@ fn reserve_bytes(disk_bytes: u64, right: HolderRight, name: &str) -> u64 {
     match right {
         HolderRight::Add => reserve + reserve / 2,
         _ if name.contains("/data/") => reserve,
-        _ => reserve / 2,
+        _ => reserve / 16,
     }
 }
 
@@ -93,7 +93,11 @@ impl Holder {
         match call.method() {
             TargetMethod::Get => answer.data = folder.get(&call.name, call.end.map(|end| call.start..end)).await?,
             TargetMethod::List => {
-                answer.objects = folder.list(&call.name).await?.into_iter().map(|it| (it.name, it.size)).collect()
+                answer.objects = folder.list(&call.name).await?.into_iter().map(|it| (it.name, it.size)).collect();
+                let disk = self.disk().await.ok();
+                answer.room_bytes = disk.and_then(|it| {
+                    it.available_bytes.checked_signed_diff(reserve_bytes(it.total_bytes, HolderRight::Write, "/data/"))
+                });
             }
             TargetMethod::Delete => folder.delete(&call.name).await?,
             TargetMethod::Put => {
@@ -108,14 +112,19 @@ impl Holder {
         Ok(answer)
     }
 
-    async fn check_room(&self, right: HolderRight, call: &pb::HolderCall) -> RepoResult<()> {
+    async fn disk(&self) -> RepoResult<pb::DiskSpace> {
         let dir = self.dir.clone();
         let disk =
             blocking(move || statvfs(&dir).map_err(|error| refused(format!("failed to measure its disk: {error}"))))
                 .await?;
-        let reserve = reserve_bytes(disk.blocks().saturating_mul(disk.fragment_size()), right, &call.name);
-        let free = disk.blocks_available().saturating_mul(disk.fragment_size());
-        if free.saturating_sub(call.data.len() as u64) < reserve {
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+        Ok(pb::DiskSpace { total_bytes: bytes(disk.blocks()), available_bytes: bytes(disk.blocks_available()) })
+    }
+
+    async fn check_room(&self, right: HolderRight, call: &pb::HolderCall) -> RepoResult<()> {
+        let disk = self.disk().await?;
+        let reserve = reserve_bytes(disk.total_bytes, right, &call.name);
+        if disk.available_bytes.saturating_sub(call.data.len() as u64) < reserve {
             let message = format!(
                 "its disk is too full, because backups leave {} MB to the applications; free space there, add a node, \
                  or give the volume `x-skep: {{backup: false}}`",
