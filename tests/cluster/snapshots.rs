@@ -3,6 +3,7 @@
 mod defaults;
 mod handover;
 mod pace;
+mod room;
 mod undo;
 
 use std::fs;

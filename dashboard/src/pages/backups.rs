@@ -89,6 +89,7 @@ fn state(status: &pb::RepositoryStatus) -> Badge {
         _ if !status.is_wanted() => Badge(Tone::Idle, "Not scheduled"),
         _ if problems::is_overdue(status, now_ms()) => Badge(Tone::Bad, "Overdue"),
         _ if !status.error.is_empty() => Badge(Tone::Warning, "Failed"),
+        _ if status.is_beside_data => Badge(Tone::Warning, "On the same node"),
         0 => Badge(Tone::Busy, "Waiting"),
         _ => Badge(Tone::Good, "Saved"),
     }

@@ -52,7 +52,7 @@ impl Simulation {
         let state = store.read();
         let mut steps = self.due_recoveries(manager, &state, now);
         if steps.is_empty() {
-            steps = advance_jobs(&state, now, &BTreeSet::new());
+            steps = advance_jobs(&state, now, &BTreeSet::new(), &Default::default());
         }
         if steps.is_empty() {
             steps = start_due_jobs(&state, now, CHECK_PERIOD, self.ctx.rng.seed());

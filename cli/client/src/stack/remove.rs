@@ -75,6 +75,9 @@ pub(super) async fn run(daemon: &Daemon, flags: &StackRemoveFlags) -> anyhow::Re
         } else if !flags.wait.quiet {
             volumes::name_staying(daemon, name).await?;
         }
+        if !flags.wait.quiet {
+            volumes::name_expiry(daemon, name).await?;
+        }
     }
     error::all(errors).map(|()| Exit::Done)
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::anyhow;
+use skep_proto::model::backup::{NODES, REMOVED_KEPT_DAYS};
 use skep_proto::model::stack::stack_of;
 use skep_proto::pb;
 
@@ -76,6 +77,19 @@ pub(super) async fn remove(
         });
     }
     error::all(errors)
+}
+
+/// Says when the automatic target drops the snapshots of a removed stack, if it has any.
+pub(super) async fn name_expiry(daemon: &Daemon, stack: &str) -> anyhow::Result<()> {
+    let mut client = daemon.backups().max_decoding_message_size(usize::MAX);
+    let Ok(reply) = client.list_volume_backups(pb::ListVolumeBackupsRequest {}).await else { return Ok(()) };
+    let statuses = reply.get_ref().volumes.iter().filter(|it| it.stack == stack).filter_map(|it| it.status(NODES));
+    let held = statuses.filter(|it| !it.holder.is_empty() && (it.has_snapshot() || it.is_beside_data));
+    let Some(days) = held.map(|it| REMOVED_KEPT_DAYS.saturating_sub(it.removed_days)).min() else { return Ok(()) };
+    print_to_stderr(&format!(
+        "NOTICE: the target {NODES} deletes the snapshots of stack {stack} in {days} days, unless you \
+         deploy it again; `skep volume snapshot export VOLUME >FILE.tar` saves the files of one"
+    ))
 }
 
 /// Prints which volumes of a removed stack stay, as far as the managers can tell.

@@ -108,6 +108,9 @@ fn last_snapshot(backup: &pb::VolumeBackup) -> String {
         _ if backup.repositories.iter().any(fails) => " (failing)",
         _ => "",
     };
+    if !backup.has_snapshot() && backup.repositories.iter().any(|it| it.is_beside_data) {
+        return format!("only on the same node{remark}");
+    }
     age(backup.saved_at().unwrap_or(0)) + remark
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::anyhow;
 use jiff::Timestamp;
 use serde_json::json;
+use skep_proto::model::backup::REMOVED_KEPT_DAYS;
 use skep_proto::pb::{self, SnapshotCause};
 
 use super::backup_jobs::follow;
@@ -32,7 +33,7 @@ const COLUMNS: [Column; 11] = [
     Column { header: "REASON", field: "Reason" },
 ];
 
-const REMOVED_COLUMNS: [Column; 7] = [
+const REMOVED_COLUMNS: [Column; 8] = [
     Column { header: "STACK", field: "Stack" },
     Column { header: "VOLUME", field: "Volume" },
     Column { header: "NODE", field: "Node" },
@@ -40,6 +41,7 @@ const REMOVED_COLUMNS: [Column; 7] = [
     Column { header: "SNAPSHOTS", field: "Snapshots" },
     Column { header: "LAST SNAPSHOT", field: "LastSnapshot" },
     Column { header: "SIZE", field: "Size" },
+    Column { header: "DAYS LEFT", field: "DaysLeft" },
 ];
 
 /// The records of the volumes, by their names.
@@ -152,7 +154,9 @@ impl Leftover<'_> {
     }
 
     fn row(&self) -> Row {
+        let counted = self.record.status(&self.newest.target).filter(|it| it.removed_counted_at > 0);
         Row::new(json!({
+            "DaysLeft": counted.map(|it| REMOVED_KEPT_DAYS.saturating_sub(it.removed_days).to_string()).unwrap_or_default(),
             "Stack": self.record.stack,
             "Volume": self.record.volume,
             "Node": self.newest.node_name,

@@ -82,6 +82,16 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
         let is_lasting = status.failures >= 2 || status.needed_pause_ms > 0;
         let (tone, title) = match status {
             _ if targets.iter().any(|it| it.name == *target && !it.is_active()) => continue,
+            _ if status.is_beside_data && status.error.is_empty() && !volume.has_snapshot() => {
+                let title = format!("There is no copy of {subject} on another node");
+                let advice = format!(
+                    "wait for the next snapshot, or run `skep volume snapshot create {}`",
+                    quote(&volume.volume)
+                );
+                let reason = "it has come to the node that keeps its snapshots";
+                found.push(problem("snapshot", Tone::Bad, title).because(reason, &advice).passing(true));
+                continue;
+            }
             _ if is_overdue(status, now) => (Tone::Bad, format!("The snapshot of {subject} to {target} is overdue")),
             _ if status.error.is_empty() => continue,
             _ if !volume.has_snapshot() => {
@@ -91,7 +101,8 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
             _ => (Tone::Warning, format!("The snapshot of {subject} to {target} failed")),
         };
         let cause = if status.error.is_empty() { "two scheduled runs have not finished" } else { &status.error };
-        let reason = format!("{cause}; {}", newest("snapshot", status.saved_at, now));
+        let snapshot = if status.is_beside_data { "snapshot on another node" } else { "snapshot" };
+        let reason = format!("{cause}; {}", newest(snapshot, status.saved_at, now));
         // The first retry follows within seconds, and mends an interruption by a restart.
         let may_pass = !is_lasting && !is_overdue(status, now);
         let advice = if status.advice.is_empty() { command("create") } else { status.advice.clone() };

@@ -32,7 +32,7 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup) -> Vec<Finding> {
             add("expiry", Tone::Warning, title, &status.expiry_error, advice);
             let title = format!("The unused data of {subject} is not deleted");
             let advice =
-                "remove the cause or the damaged snapshots, or the target fills up; the daily check tries again";
+                "remove the cause or the damaged snapshots, or the target fills up; Skep tries again by itself";
             add("prune", Tone::Warning, title, &status.prune_error, advice);
         }
     }

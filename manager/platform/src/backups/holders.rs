@@ -2,15 +2,20 @@
 //!
 //! A node becomes the holder with its first complete snapshot. Each former holder then copies the older
 //! snapshots to it, and deletes its own. So moves and outages lose no history.
+//!
+//! A new holder should have room, and be able to run the service. If a holder is full, the next one gets a try at once.
 
 use std::time::Duration;
 
-use skep_proto::model::{Availability, Moment, Node, NodeId, NodeState};
+use skep_proto::model::backup_policy::{Retention, written_keep};
+use skep_proto::model::{Availability, Moment, Node, NodeId, NodeState, Service};
 use skep_proto::pb::backup_record::Record;
-use skep_proto::pb::{self, HolderRight};
+use skep_proto::pb::{self, BackupFailure, HolderRight, TrimRule};
 
-use super::may_use;
+use super::{may_use, retry};
+use skep_manager_state::feature;
 use skep_manager_state::store::{Change, State};
+use skep_manager_swarm::requests::FreeDisks;
 
 /// A node on which this label is `false` keeps no backups.
 const HOLDER_LABEL: &str = "skep.backups";
@@ -18,8 +23,14 @@ const HOLDER_LABEL: &str = "skep.backups";
 /// A holder may be down for this long before a new copy is due, because a reboot should cause none.
 const ABSENCE_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// After this many failures, the next node gets a try. A holder may be full.
+/// After this many failures, the next node gets a try.
 const FAILURES_MAX: u32 = 2;
+
+/// After this many full holders, the attempts return to the current one, which then makes room.
+const FULL_MAX: usize = 3;
+
+/// A new holder should have this much room, or twice the size of the volume if that is known and more.
+const ROOM_BYTES_MIN: u64 = 2_000_000_000;
 
 /// Maximum number of former holders of a repository. An earlier one keeps its snapshots.
 const FORMER_MAX: usize = 16;
@@ -30,41 +41,165 @@ fn can_hold(node: &Node, data_node: NodeId, current: &[u8]) -> bool {
     node.id != data_node && is_up && node.spec.labels.get(HOLDER_LABEL).is_none_or(|value| value != "false")
 }
 
-/// Returns the node for the next snapshot of data on `data_node`. The current holder stays while it can.
-/// The leader asks this for every volume, so that case must not look at the other nodes.
-pub(crate) fn choose(state: &State, data_node: NodeId, current: &[u8], failures: u32) -> Result<NodeId, String> {
-    let (holder, turn) = (NodeId::from_bytes(current).ok(), (failures / FAILURES_MAX) as usize);
-    let is_drained = |node: &Node| node.spec.availability == Availability::Drain;
-    if let Some(node) = node_of(state, current)
-        && turn == 0
-        && can_hold(node, data_node, current)
-        && !is_drained(node)
-    {
-        return Ok(node.id);
+fn is_drained(node: &Node) -> bool {
+    node.spec.availability == Availability::Drain
+}
+
+/// The search for the holder of the next snapshot.
+#[derive(Clone, Copy)]
+struct HolderSearch<'a> {
+    data_node: NodeId,
+    current: &'a [u8],
+    /// The nodes that have just had no room.
+    full: &'a [Vec<u8>],
+    /// The other failures for which a holder may be to blame.
+    failures: u32,
+    /// The service that uses the data.
+    service: Option<&'a Service>,
+    size_bytes: u64,
+}
+
+/// Orders the nodes for a snapshot. The smallest rank is the best, and each field outweighs those after it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct HolderRank {
+    was_full: bool,
+    is_drained: bool,
+    is_new: bool,
+    lacks_room: bool,
+    cannot_run_service: bool,
+    disk_shortage: u64,
+    /// It gives the nodes with data different holders.
+    spread: u128,
+}
+
+impl<'a> HolderSearch<'a> {
+    fn new(data_node: NodeId, current: &'a [u8], failures: u32) -> Self {
+        Self { data_node, current, full: &[], failures, service: None, size_bytes: 0 }
     }
-    // The last part gives the nodes with data different holders.
-    let rank = |node: &Node| (is_drained(node), Some(node.id) != holder, node.id.bits() ^ data_node.bits());
-    let usable = state.nodes().filter(|node| can_hold(node, data_node, current));
-    let mut ranked: Vec<_> = usable.map(|node| (rank(node), node.id)).collect();
-    if ranked.is_empty() {
-        return Err("no other node can keep a copy; add a node, or another target".to_owned());
+
+    fn of_volume(data_node: NodeId, status: &'a pb::RepositoryStatus) -> Self {
+        let full = if status.has_failures() { status.full_holders.as_slice() } else { &[] };
+        let failures = retry::holder_failures(status).saturating_sub(u32::try_from(full.len()).unwrap_or(u32::MAX));
+        let full = if full.len() < FULL_MAX { full } else { &[] };
+        Self { full, size_bytes: status.size_bytes, ..Self::new(data_node, &status.holder, failures) }
     }
-    let position = turn % ranked.len();
-    let (_, (_, chosen), _) = ranked.select_nth_unstable(position);
-    Ok(*chosen)
+
+    fn was_full(&self, node: &Node) -> bool {
+        self.full.iter().any(|id| NodeId::from_bytes(id).is_ok_and(|id| id == node.id))
+    }
+
+    fn candidates<'s>(&self, state: &'s State) -> impl Iterator<Item = &'s Node> {
+        state.nodes().map(AsRef::as_ref).filter(|node: &&Node| can_hold(node, self.data_node, self.current))
+    }
+
+    /// Returns the best node. The current holder stays while it can. The leader asks this for every volume, so that
+    /// case must not look at the other nodes.
+    fn choose(&self, state: &State, disks: &FreeDisks) -> Result<NodeId, String> {
+        let (holder, turn) = (node_of(state, self.current), (self.failures / FAILURES_MAX) as usize);
+        if let Some(node) = holder
+            && turn == 0
+            && can_hold(node, self.data_node, self.current)
+            && !is_drained(node)
+            && !self.was_full(node)
+        {
+            return Ok(node.id);
+        }
+        let needed_bytes = self.size_bytes.saturating_mul(2).max(ROOM_BYTES_MIN);
+        let rank = |node: &Node| HolderRank {
+            was_full: self.was_full(node),
+            is_drained: is_drained(node),
+            is_new: holder.is_none_or(|it| it.id != node.id),
+            lacks_room: disks.shortage(node.id, needed_bytes) > 0,
+            cannot_run_service: !node.accepts_tasks()
+                || self.service.is_some_and(|it| !it.spec.task.placement.allows(node)),
+            disk_shortage: disks.shortage(node.id, needed_bytes),
+            spread: node.id.bits() ^ self.data_node.bits(),
+        };
+        let mut ranked = Vec::from_iter(self.candidates(state).map(|node| (rank(node), node.id)));
+        if ranked.is_empty() {
+            return Err("no other node can keep a copy; add a node, or another target".to_owned());
+        }
+        let position = turn % ranked.len();
+        let (_, (_, chosen), _) = ranked.select_nth_unstable(position);
+        Ok(*chosen)
+    }
+}
+
+/// Returns a holder for a job that is planned. [`assign`] makes the final choice.
+pub(super) fn choose(state: &State, data_node: NodeId, status: &pb::RepositoryStatus) -> Result<NodeId, String> {
+    HolderSearch::of_volume(data_node, status).choose(state, &FreeDisks::default())
+}
+
+/// Chooses the holders for a snapshot whose turn has come, and says how its node frees room there.
+pub(super) fn assign(state: &State, job: &mut pb::BackupJob, disks: &FreeDisks) {
+    let data_node = job.node_id();
+    for volume in &mut job.volumes {
+        let Some(record) = state.volume_backup(&volume.backup) else { continue };
+        let service = state.service_by_name(&volume.service).map(AsRef::as_ref);
+        for place in volume.repositories.iter_mut().filter(|it| !it.holder.is_empty()) {
+            let Some(status) = record.status(place.target_name()) else { continue };
+            if let Ok(holder) =
+                (HolderSearch { service, ..HolderSearch::of_volume(data_node, status) }).choose(state, disks)
+            {
+                place.holder = holder.to_bytes();
+            }
+            if place.holder == status.holder {
+                place.set_trim(trim_rule(state, record, status));
+            }
+        }
+    }
+}
+
+/// Returns how a node may free room on the current holder of a volume.
+fn trim_rule(state: &State, record: &pb::VolumeBackup, status: &pb::RepositoryStatus) -> TrimRule {
+    // A trim would delete the files that a former holder has sent so far. A full holder takes none anyway.
+    let is_receiving = status.former_holders.iter().filter_map(|id| node_of(state, id)).any(Node::has_contact);
+    let is_standard = written_keep(&record.settings).is_none_or(|keep| keep == Retention::STANDARD);
+    let is_automatic = state.backup_target(&status.target).is_some_and(pb::BackupTarget::is_automatic);
+    if state.feature_level() < feature::NEWEST || (is_receiving && status.failure() != BackupFailure::HolderFull) {
+        TrimRule::None
+    } else if is_automatic && is_standard && record.written_keeps.is_empty() {
+        TrimRule::Budget
+    } else {
+        TrimRule::Keep
+    }
+}
+
+/// Notes a holder that has had no room. The note outlasts one success, for [`must_change`].
+pub(super) fn note_attempt(status: &mut pb::RepositoryStatus, holder: &[u8], failure: BackupFailure) {
+    if !status.has_failures() {
+        status.full_holders.clear();
+    }
+    let is_new = !holder.is_empty() && status.full_holders.iter().all(|id| id != holder);
+    if failure == BackupFailure::HolderFull && is_new && status.full_holders.len() < FULL_MAX {
+        status.full_holders.push(holder.to_vec());
+    }
+}
+
+/// Returns whether each failure was that of a full holder, and another node has not had its try yet.
+pub(super) fn has_untried(state: &State, data_node: NodeId, status: &pb::RepositoryStatus) -> bool {
+    let search = HolderSearch::of_volume(data_node, status);
+    status.failures as usize == search.full.len() && search.candidates(state).any(|node| !search.was_full(node))
+}
+
+/// Returns whether a node keeps the snapshots of the volume with this record.
+pub(crate) fn is_holder(record: &pb::VolumeBackup, node: NodeId) -> bool {
+    record.repositories.iter().any(|it| NodeId::from_bytes(&it.holder).is_ok_and(|holder| holder == node))
 }
 
 fn node_of<'a>(state: &'a State, holder: &[u8]) -> Option<&'a Node> {
     state.node(NodeId::from_bytes(holder).ok()?).map(AsRef::as_ref)
 }
 
-/// Returns whether a repository needs another holder now, and not only at its next snapshot.
-pub(crate) fn must_change(state: &State, data_node: NodeId, current: &[u8], now: Moment) -> bool {
+/// Returns whether a repository needs another holder now, and not only at its next snapshot. A drained holder stays
+/// until then if the nodes in `full` have just had no room.
+pub(super) fn must_change(state: &State, data_node: NodeId, current: &[u8], full: &[Vec<u8>], now: Moment) -> bool {
     let Some(holder) = node_of(state, current) else { return true };
     match holder.status.state {
         NodeState::Unknown => false,
         NodeState::Down => holder.has_left() || now.since(holder.status.since) >= ABSENCE_MAX,
-        _ => choose(state, data_node, current, 0) != Ok(holder.id),
+        _ if !full.is_empty() => !can_hold(holder, data_node, current),
+        _ => HolderSearch::new(data_node, current, 0).choose(state, &FreeDisks::default()) != Ok(holder.id),
     }
 }
 
@@ -100,13 +235,14 @@ fn state_node(state: &State) -> NodeId {
 /// # Errors
 /// A sentence, if no node can keep it.
 pub fn state_holder(state: &State, copy: &pb::StateCopy, failures: u32) -> Result<NodeId, String> {
-    choose(state, state_node(state), copy.holders.first().map_or(&[], Vec::as_slice), failures)
+    let current = copy.holders.first().map_or(&[][..], Vec::as_slice);
+    HolderSearch::new(state_node(state), current, failures).choose(state, &FreeDisks::default())
 }
 
 /// Returns whether the copy of the managers' state needs another holder now.
 #[must_use]
 pub fn state_lacks_holder(state: &State, copy: &pb::StateCopy, now: Moment) -> bool {
-    copy.holders.first().is_none_or(|current| must_change(state, state_node(state), current, now))
+    copy.holders.first().is_none_or(|current| must_change(state, state_node(state), current, &[], now))
 }
 
 /// Returns what `client` may do with a repository on `holder`.
@@ -124,9 +260,16 @@ pub(super) fn right(state: &State, client: NodeId, holder: NodeId, path: &str) -
     }
 }
 
+fn places<'a>(
+    job: &'a pb::BackupJob,
+    target: &pb::BackupTarget,
+    path: &str,
+) -> impl Iterator<Item = &'a pb::JobRepository> {
+    job.volumes.iter().filter(move |it| target.repository_path(&it.backup) == path).flat_map(|it| &it.repositories)
+}
+
 fn uses(job: &pb::BackupJob, target: &pb::BackupTarget, holder: NodeId, path: &str) -> bool {
-    let volumes = job.volumes.iter().filter(|it| target.repository_path(&it.backup) == path);
-    volumes.flat_map(|it| &it.repositories).any(|it| it.holder == holder.to_bytes())
+    places(job, target, path).any(|it| it.holder == holder.to_bytes())
 }
 
 /// The nodes that have a repository, as far as the leader knows.
@@ -154,7 +297,9 @@ pub(super) fn duty(state: &State, node: NodeId, path: &str) -> pb::HolderDuty {
     let (keep, delete) = (pb::HolderDuty::default(), pb::HolderDuty { successor: Vec::new(), is_stray: true });
     let Some(target) = state.backup_targets().find(|it| it.is_nodes() && it.is_active()) else { return keep };
     let Some(holders) = RepositoryHolders::of(state, target, path) else { return keep };
-    if state.backup_jobs().any(|job| !job.has_ended() && uses(job, target, node, path)) {
+    // A handover takes no lock, so it waits for a trim.
+    let is_in_the_way = |place: &pb::JobRepository| place.holder == node.to_bytes() || place.trim() != TrimRule::None;
+    if state.backup_jobs().any(|job| !job.has_ended() && places(job, target, path).any(is_in_the_way)) {
         return keep;
     }
     // The rests of a first snapshot that did not fit must not take the room of other volumes.
@@ -192,13 +337,21 @@ pub(super) fn show_outage(state: &State, data_node: NodeId, status: &mut pb::Rep
         status.error = format!("node {}, which keeps the snapshots, is down", holder.description.hostname);
         status.failures = 1;
     } else if !status.has_snapshot()
-        && choose(state, data_node, &status.holder, 0).is_err()
+        && choose(state, data_node, status).is_err()
         && let Some(absent) = state.nodes().find(|it| it.id != data_node && is_down(it))
     {
         let name = &absent.description.hostname;
         status.error = format!("no other node can keep a copy while node {name} is down");
         status.advice = format!("start node {name}, or add a node; the snapshot then follows by itself");
         status.failures = 1;
+    }
+}
+
+/// Shows a repository without its snapshots while they are on the node of the data, because they would be lost with it.
+pub(super) fn hide_if_beside(data_node: NodeId, status: &mut pb::RepositoryStatus) {
+    if status.has_snapshot() && status.holder == data_node.to_bytes() {
+        status.forget_snapshots();
+        status.is_beside_data = true;
     }
 }
 
@@ -210,17 +363,22 @@ mod tests {
     #[test]
     fn holder_is_never_the_node_of_the_data() {
         let world = World::new(3);
-        let after = |current, failures| choose(&world.state, node_id(1), &node_id(current).to_bytes(), failures);
+        let status = |current, failures| pb::RepositoryStatus {
+            holder: node_id(current).to_bytes(),
+            failures,
+            ..Default::default()
+        };
+        let after = |current, failures| choose(&world.state, node_id(1), &status(current, failures));
         assert_eq!([0, 1, 2, 3, 4].map(|failures| after(3, failures).unwrap()), [3, 3, 2, 2, 3].map(node_id));
         assert_ne!(after(1, 0).unwrap(), node_id(1));
-        assert!(choose(&World::new(1).state, node_id(1), &[], 0).is_err());
+        assert!(choose(&World::new(1).state, node_id(1), &status(9, 0)).is_err());
     }
 
     #[test]
     fn reboot_of_a_holder_causes_no_new_copy() {
         let mut world = World::new(3);
         world.set_node_state(2, NodeState::Down);
-        let changes = |holder, now| must_change(&world.state, node_id(1), &node_id(holder).to_bytes(), now);
+        let changes = |holder, now| must_change(&world.state, node_id(1), &node_id(holder).to_bytes(), &[], now);
         assert_eq!([1, 2, 3, 9].map(|holder| changes(holder, world.now)), [true, false, false, true]);
         assert!(changes(2, world.now + ABSENCE_MAX));
     }

@@ -11,8 +11,9 @@ use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
 
 use super::job_end::JobEnd;
-use super::{rebind, results, unattended};
+use super::{holders, rebind, removed_stacks, results, unattended};
 use skep_manager_state::store::{Change, State};
+use skep_manager_swarm::requests::FreeDisks;
 
 /// The job of a user is kept for this long after its end, so that the client learns the result.
 const ENDED_KEPT: Duration = Duration::from_secs(10 * 60);
@@ -68,12 +69,15 @@ fn is_expired(state: &State, job: &pb::BackupJob, now: Moment) -> bool {
 /// Returns whether a scheduled job goes without a result. `wanted` has the repositories of the urgent jobs.
 fn gives_way(state: &State, job: &pb::BackupJob, wanted: &BTreeSet<&String>) -> bool {
     let is_from_before_restore = job.epoch != state.epoch_of_claims();
-    job.is_scheduled && (is_from_before_restore || backups(job).any(|name| wanted.contains(name)))
+    job.is_scheduled
+        && (is_from_before_restore
+            || removed_stacks::is_revoked(state, job)
+            || backups(job).any(|name| wanted.contains(name)))
 }
 
 /// Returns one transaction for each job that can take a step. `silent` has the jobs whose nodes have
 /// ceased to report.
-pub(super) fn advance(state: &State, now: Moment, silent: &BTreeSet<String>) -> Vec<Vec<Change>> {
+pub(super) fn advance(state: &State, now: Moment, silent: &BTreeSet<String>, disks: &FreeDisks) -> Vec<Vec<Change>> {
     let mut jobs: Vec<&pb::BackupJob> = state.backup_jobs().collect();
     jobs.sort_by_key(|job| job.version);
     let mut taken: BTreeSet<&String> = state.backup_jobs().filter(|it| it.is_active()).flat_map(backups).collect();
@@ -90,7 +94,7 @@ pub(super) fn advance(state: &State, now: Moment, silent: &BTreeSet<String>) -> 
             steps.push(rebind::advance(state, job, now));
         } else if backups(job).all(|name| !taken.contains(name)) {
             taken.extend(backups(job));
-            steps.push(put(started(state, job, now)));
+            steps.push(put(started(state, job, disks, now)));
         }
     }
     steps.retain(|changes| !changes.is_empty());
@@ -98,8 +102,11 @@ pub(super) fn advance(state: &State, now: Moment, silent: &BTreeSet<String>) -> 
 }
 
 /// Returns a job whose turn has come. A check or a removal must expect the snapshot of the job before it.
-fn started(state: &State, job: &pb::BackupJob, now: Moment) -> pb::BackupJob {
+fn started(state: &State, job: &pb::BackupJob, disks: &FreeDisks, now: Moment) -> pb::BackupJob {
     let mut next = pb::BackupJob { counter: state.index(), started_at: now.0, ..job.in_phase(Phase::Running) };
+    if job.kind() == Kind::Snapshot {
+        holders::assign(state, &mut next, disks);
+    }
     if !matches!(job.kind(), Kind::Check | Kind::Remove) {
         return next;
     }
@@ -124,6 +131,7 @@ pub(super) fn ended(state: &State, mut job: pb::BackupJob, now: Moment) -> Vec<C
     job.ended_at = now.0;
     job.done_bytes = 0;
     job.needed_pause_ms = 0;
+    job.trim_ms = 0;
     job.set_phase(if job.error.is_empty() { Phase::Done } else { Phase::Failed });
     // No user waits for the result of a scheduled job.
     let change = if job.is_scheduled { Change::remove_backup } else { Change::put_backup };
@@ -191,6 +199,7 @@ pub(super) fn after_report(state: &State, node: NodeId, report: &pb::BackupJobRe
     job.error = short(&result.error);
     job.set_failure(result.failure());
     job.pause_ms = result.pause_ms;
+    job.trim_ms = result.trim_ms;
     job.notices.extend(result.notices.iter().take(job.volumes.len()).map(|it| short(it)));
     match phase {
         Phase::Stopping | Phase::Binding => Vec::new(),

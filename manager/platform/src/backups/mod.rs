@@ -4,6 +4,9 @@
 //! - **Input.** The claims of slots say which data exists, and the labels of services have the policies.
 //! - **Default.** The leader adds the target `nodes` by itself (`automatic.rs`).
 //! - **Pace.** Without a written schedule, the median cost of the last snapshots sets their period (`pace.rs`).
+//! - **Holders.** A snapshot gets its holder when its job starts, with the rule by which its node frees room there
+//!   (`holders.rs`). Replies count no snapshot that is on the node of its data. The automatic target drops the
+//!   snapshots of a removed stack (`removed_stacks.rs`).
 //! - **One writer.** An active job is the lease on its repositories, and its node asks the leader before
 //!   each write. An object in the target names the swarm that may write, which fences a former swarm.
 //! - **A repository belongs to data, not to a name.** So a new, empty volume cannot displace the
@@ -52,6 +55,7 @@ mod recovery;
 mod recovery_notes;
 mod recovery_watch;
 mod removal;
+mod removed_stacks;
 mod restore;
 mod restored;
 mod results;
@@ -71,6 +75,7 @@ mod tracking;
 mod unattended;
 
 pub(crate) use coverage::plan_notices;
+pub(crate) use holders::is_holder;
 pub use holders::{former_holders, state_holder, state_lacks_holder};
 pub(crate) use jobs::may_use;
 pub use losses::{Losses, RestoredSwarm};

@@ -17,6 +17,7 @@ use super::losses::is_empty;
 use super::rebind::{data_id, is_dispensable, left_behind, rebound};
 use super::restore::RestoreDraft;
 use skep_manager_state::store::{Change, DataClaim, ObservedStatus, State};
+use skep_manager_swarm::data::explain::{old_copy_cure, old_copy_node};
 use skep_manager_swarm::data::rebind::rebind;
 use skep_manager_swarm::requests::{FreeDisks, lookup};
 
@@ -178,6 +179,14 @@ fn is_new(job: &pb::BackupJob) -> bool {
     job.version == 0
 }
 
+/// Names the copies that moves have left on other nodes, and that are newer than the snapshots of a restore.
+fn old_copy_notices(state: &State, job: &pb::BackupJob) -> Vec<String> {
+    let claims = job.volumes.iter().flat_map(|volume| rebound(state, job.node_id(), volume));
+    let untouched = claims.filter(|it| old_copy_node(state, it).is_some_and(|node| node.id != job.node_id()));
+    let ways = untouched.filter_map(|claim| old_copy_cure(state, claim));
+    ways.map(|way| format!("the snapshot is older than the last move; after the recovery, you can {way}")).collect()
+}
+
 /// A slot on the lost node, with the claims that get no restore.
 struct WaitingSlot<'a> {
     service: &'a Service,
@@ -199,6 +208,7 @@ impl RecoveryDraft<'_> {
             reply.notices.push(format!("service {name} starts on another node, with its files on shared storage"));
             reply.services.push(name.to_string());
         }
+        reply.notices.extend(reply.jobs.iter().flat_map(|job| old_copy_notices(state, job)));
         reply.notices.extend(self.node.fence_notice(state, self.now));
         let cause = self.node.cause(state, &mut seed);
         for job in reply.jobs.iter_mut().filter(|job| is_new(job)) {
@@ -298,9 +308,10 @@ impl RecoveryDraft<'_> {
                 (needed, self.lack_of_snapshot(needed), cure)
             }
         };
+        let old_copy = old_copy_cure(self.state, claim).map(|way| format!(", or {way}")).unwrap_or_default();
         RecoveryGap {
             fact: format!("service {name} keeps waiting for {}: {reason}", source_text(&claim.source)),
-            advice: Some(format!("start node {}, or {cure}", self.node.name)),
+            advice: Some(format!("start node {}{old_copy}, or {cure}", self.node.name)),
         }
     }
 

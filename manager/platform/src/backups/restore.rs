@@ -16,8 +16,9 @@ use super::job_end::JobEnd;
 use super::jobs::{job_repository, new_job};
 use super::rebind::{arriving_slots, check_arrivals, data_id, is_dispensable, left_behind, other_data, rebound};
 use super::restored::{time_notice, utc_time};
-use super::{SnapshotError, host_paths, sources};
+use super::{SnapshotError, holders, host_paths, sources};
 use skep_manager_state::store::{DataClaim, State};
+use skep_manager_swarm::data::explain::old_copy_node;
 use skep_manager_swarm::data::mark_on;
 use skep_manager_swarm::requests::{FreeDisks, Handover, check_slots, lookup};
 
@@ -51,6 +52,10 @@ struct RestoreRank<Shortage> {
     lacks_replaced_data: bool,
     lacks_room_for_tasks: bool,
     disk_shortage: Shortage,
+    /// A move has left a copy there that is newer than the snapshot.
+    has_newer_copy: bool,
+    /// Until the next snapshot, the node would have both the volume and its snapshots.
+    keeps_snapshots: bool,
     other_restores: usize,
 }
 
@@ -100,13 +105,16 @@ impl RestoreDraft<'_> {
         let rank = |job: &pb::BackupJob| {
             let node = job.node_id();
             let is_here = |it: &DataClaim| it.node == node || self.state.nodes_with_data(it).contains(&node);
-            let is_home = job.volumes.iter().flat_map(|it| rebound(self.state, node, it)).any(is_here);
+            let claims = || job.volumes.iter().flat_map(|it| rebound(self.state, node, it));
             let beside = || self.planned.iter().filter(|it| it.node == job.node);
             let bytes = beside().chain([job]).map(|it| it.total_bytes).fold(0, u64::saturating_add);
+            let mut records = job.volumes.iter().filter_map(|it| self.state.volume_backup(&it.backup));
             RestoreRank {
-                lacks_replaced_data: !is_home,
+                lacks_replaced_data: !claims().any(is_here),
                 lacks_room_for_tasks: self.check_fit(job).is_err(),
                 disk_shortage: self.disks.shortage(node, bytes),
+                has_newer_copy: claims().any(|it| old_copy_node(self.state, it).is_some_and(|old| old.id == node)),
+                keeps_snapshots: self.is_in_place() && records.any(|it| holders::is_holder(it, node)),
                 other_restores: beside().count(),
             }
         };

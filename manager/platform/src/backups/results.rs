@@ -4,7 +4,7 @@ use skep_proto::model::repository::RepositoryState;
 use skep_proto::model::{FeatureLevel, Moment};
 use skep_proto::pb::{self, BackupJobKind as Kind};
 
-use super::{former_holders, pace, retry};
+use super::{former_holders, holders, pace, retry};
 use skep_manager_state::feature;
 use skep_manager_state::store::State;
 
@@ -64,11 +64,15 @@ impl RepositoryResult<'_> {
         !self.error().0.is_empty()
     }
 
+    /// Returns the cost of the snapshot. A trim is rare, and must not slow the next snapshots down.
     fn duration_ms(&self) -> u64 {
-        self.now.0.saturating_sub(self.job.started_at)
+        self.now.0.saturating_sub(self.job.started_at).saturating_sub(self.job.trim_ms)
     }
 
     fn store_in(&self, status: &mut pb::RepositoryStatus) {
+        if self.job.kind() == Kind::Snapshot && self.level >= feature::NEWEST {
+            holders::note_attempt(status, &self.place.holder, self.error().1);
+        }
         match self.job.kind() {
             Kind::Snapshot if self.has_failed() => self.store_failure(status),
             Kind::Snapshot => self.store_snapshot(status),
@@ -103,6 +107,7 @@ impl RepositoryResult<'_> {
         status.size_bytes = place.size_bytes;
         status.pause_ms = job.pause_ms;
         status.fitting_pause_ms = 0;
+        (status.removed_days, status.removed_counted_at) = (0, 0);
         status.former_holders = former_holders(&status.holder, &status.former_holders, &place.holder);
         status.holder.clone_from(&place.holder);
     }

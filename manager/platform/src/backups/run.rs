@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use crate::backups::BackupAccess;
 use skep_proto::chain::chain;
+use skep_proto::pb::BackupJobPhase;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{BackupService, advance_jobs, automatic, schedule, start_due_jobs};
 use skep_manager_state::store::{ProposeError, Store, Transaction};
 use skep_manager_state::sys;
+use skep_manager_swarm::requests::FreeDisks;
 
 /// Time between two rounds, unless a call wakes the loop.
 const ROUND_PERIOD: Duration = Duration::from_secs(1);
@@ -23,7 +25,7 @@ const REST_FACTOR: u32 = 50;
 /// Maximum number of transactions of one round. The next round plans the others again.
 pub(super) const TRANSACTIONS_MAX: usize = 1_000;
 
-/// Returns the time between two scheduled checks of a repository. Only tests shorten it.
+/// Returns the time between two scheduled checks of a repository, which is a day. Only tests shorten it.
 #[must_use]
 pub fn check_period() -> Duration {
     let seconds = std::env::var("SKEP_TEST_CHECK_SECONDS").ok().and_then(|text| text.parse::<u32>().ok());
@@ -51,7 +53,10 @@ async fn advance_backups(store: &Store) {
         let transactions: Vec<Transaction> = {
             let state = store.read();
             let at = sys::now();
-            let mut steps = advance_jobs(&state, at, &link.silent_jobs(&state));
+            // Only a job that starts needs the disks of all nodes.
+            let has_queued = state.backup_jobs().any(|job| job.phase() == BackupJobPhase::Queued);
+            let disks = if has_queued { FreeDisks::of(&state, &store.leader_state()) } else { FreeDisks::default() };
+            let mut steps = advance_jobs(&state, at, &link.silent_jobs(&state), &disks);
             let target = automatic::plan(&state, at, sys::seed(), sys::seed());
             if steps.is_empty() && !target.is_empty() {
                 steps.push(target);

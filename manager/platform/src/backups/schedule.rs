@@ -14,7 +14,7 @@ use super::coverage::{CoveredCopy, anonymous_labels, covered, groups, update_rec
 use super::jobs::{ended, job_repository, new_job, put};
 use super::retry::{self, FAILURES_LASTING, OVERRUN_DELAY, is_due};
 use super::run::TRANSACTIONS_MAX;
-use super::{SnapshotError, holders, host_paths, lost_copies, pace, retention, safety};
+use super::{SnapshotError, holders, host_paths, lost_copies, pace, removed_stacks, retention, safety};
 use skep_manager_state::store::{Change, State};
 
 /// A node gets no scheduled job while it has this many. The volume that has waited longest is next.
@@ -62,6 +62,7 @@ pub(super) fn plan(state: &State, now: Moment, check_period: Duration, mut seed:
     all.sort_by_key(|group| group.iter().flat_map(|it| wanted(it.record)).map(|status| status.tried_at).min());
     let mut transactions: Vec<_> = safety::after_leaving(state, now, &mut seed).into_iter().map(put).collect();
     transactions.extend(lost_copies::plan(state, now, &mut seed));
+    transactions.extend(removed_stacks::plan(state, now, check_period, &mut seed));
     for group in all {
         if transactions.len() >= TRANSACTIONS_MAX {
             break;
@@ -189,14 +190,16 @@ fn is_due_on_nodes(
         return false;
     }
     if status.has_failures() {
-        return !lacks_room(status, now) && is_due(status, &copy.policy, now);
+        let has_untried = node.is_some_and(|it| holders::has_untried(state, it, status));
+        return !lacks_room(status, now) && (has_untried || is_due(status, &copy.policy, now));
     }
     // The group gets its snapshots together, so a member that fails sets the pace.
     let mut partners = group.iter().filter_map(|member| member.record.status(&status.target));
     if partners.any(|partner| partner.has_failures() && !lacks_room(partner, now)) {
         return false;
     }
-    member.is_due(state, status, now) || node.is_some_and(|it| holders::must_change(state, it, &status.holder, now))
+    member.is_due(state, status, now)
+        || node.is_some_and(|it| holders::must_change(state, it, &status.holder, &status.full_holders, now))
 }
 
 /// Returns whether a volume rests for which no holder has ever had room. It would fill their disks again and again.
@@ -296,9 +299,7 @@ pub(super) fn destination(
         None => Err("there is no such target; add it, or change \"to\" in x-skep.backup".to_owned()),
         Some(it) if it.is_dormant() => Err("it rests while the swarm has one node, or a read-only target".to_owned()),
         Some(it) if !it.is_active() => Err(format!("it is read-only; see `skep backup-target resume {name}`")),
-        Some(it) if it.is_nodes() => {
-            holders::choose(state, node, &status.holder, retry::holder_failures(status)).map(NodeId::to_bytes)
-        }
+        Some(it) if it.is_nodes() => holders::choose(state, node, status).map(NodeId::to_bytes),
         Some(_) => Ok(Vec::new()),
     };
     match holder {

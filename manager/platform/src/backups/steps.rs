@@ -13,8 +13,8 @@ use skep_manager_swarm::requests::FreeDisks;
 
 /// Returns one transaction for each job that can take a step. `silent` has the jobs whose nodes have ceased to report.
 #[must_use]
-pub fn advance_jobs(state: &State, now: Moment, silent: &BTreeSet<String>) -> Vec<Vec<Change>> {
-    jobs::advance(state, now, silent)
+pub fn advance_jobs(state: &State, now: Moment, silent: &BTreeSet<String>, disks: &FreeDisks) -> Vec<Vec<Change>> {
+    jobs::advance(state, now, silent, disks)
 }
 
 /// Returns the transactions that update the records of the volumes, or else those that start the due jobs.

@@ -5,8 +5,10 @@ mod causes;
 mod damage;
 mod futile;
 mod handover;
+mod holders;
 mod pace;
 mod recovery;
+mod removed_stacks;
 mod retry;
 mod scripts;
 mod unattended;
@@ -45,7 +47,7 @@ fn database(policy: &str) -> World {
 pub(super) fn lead(world: &mut World) -> Vec<pb::BackupJob> {
     for _ in 0..6 {
         let seed = world.seed();
-        let mut steps = jobs::advance(&world.state, world.now, &BTreeSet::new());
+        let mut steps = jobs::advance(&world.state, world.now, &BTreeSet::new(), &Default::default());
         if steps.is_empty() {
             steps = schedule::plan(&world.state, world.now, schedule::CHECK_PERIOD, seed);
         }

@@ -10,10 +10,10 @@ use skep_proto::model::{Availability, DataKind, Node, NodeId, NodeState, Seed, S
 use skep_proto::pb;
 
 use super::{Handover, MoveError, check_room};
-use crate::backups::is_replaced;
+use crate::backups::{is_holder, is_replaced};
 use skep_manager_state::store::{State, VolumeUser};
 use skep_manager_swarm::data::explain::bound_data;
-use skep_manager_swarm::data::{DataView, is_tied_to_data};
+use skep_manager_swarm::data::{DataView, is_tied_to_data, mark_on};
 use skep_manager_swarm::requests::{FreeDisks, lookup};
 
 /// The nodes whose agents accept orders for volumes.
@@ -224,8 +224,18 @@ impl<'a> VolumeGroup<'a> {
         let mut others: Vec<_> = self.state.nodes().filter(|node| node.id != self.source.id).collect();
         let arrivals = |id| planned.iter().chain(self.state.volume_moves()).filter(|it| it.target == id).count();
         let shortage = |id| sizes.free.shortage(id, sizes.of(&self.volumes));
+        // On their holder, the volumes would have no snapshot elsewhere until the next one.
+        let ids = self.volumes.iter().filter_map(|name| mark_on(self.source, name)?.id);
+        let records = Vec::from_iter(ids.filter_map(|id| self.state.backup_of_data(id)));
+        let holds = |id| records.iter().any(|record| is_holder(record, id));
         others.sort_by_cached_key(|node| {
-            (!node.accepts_tasks(), shortage(node.id), arrivals(node.id), self.state.usage(node.id).active)
+            (
+                !node.accepts_tasks(),
+                shortage(node.id),
+                holds(node.id),
+                arrivals(node.id),
+                self.state.usage(node.id).active,
+            )
         });
         let nearest = check(others.first().ok_or("the swarm has no other node")?);
         nearest.or_else(|reason| {

@@ -11,9 +11,10 @@ use skep_common::duration::human_duration;
 use skep_proto::model::cache::CACHE_LABEL;
 use skep_proto::model::data::{image_volume_path, is_path, source_text};
 use skep_proto::model::data_mark::DataContent;
+use skep_proto::model::repository::RepositoryState;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{
-    Availability, DataKind, Mode, Moment, NodeId, NodeState, Service, ServiceName, ServiceSpec, Slot, TaskId,
+    Availability, DataKind, Mode, Moment, Node, NodeId, NodeState, Service, ServiceName, ServiceSpec, Slot, TaskId,
 };
 use skep_proto::pb;
 
@@ -149,6 +150,36 @@ pub fn bound_data<'a>(claims: impl IntoIterator<Item = &'a DataClaim>) -> Vec<St
     all
 }
 
+/// Returns the node with the copy that a move has left behind, if the new node is lost before a snapshot has left it.
+pub fn old_copy_node<'a>(state: &'a State, claim: &DataClaim) -> Option<&'a Node> {
+    let mut homes = state.nodes_with_data(claim).into_iter().chain([claim.node]).filter_map(|id| state.node(id));
+    let is_lost = homes.all(|node| node.status.state == NodeState::Down);
+    let record = state.backup_of_data(claim.mark.id?);
+    let is_saved = record.is_some_and(|it| it.saved_elsewhere().any(|it| it.state() != RepositoryState::Untried));
+    // The other members of a cluster have newer data than the old copy.
+    if !is_lost || is_saved || state.is_member(claim) {
+        return None;
+    }
+    let old = state.data_holders(&claim.source).filter(|(_, kind)| *kind == DataKind::Old);
+    let marked = old.filter_map(|(id, _)| state.node(id)).filter_map(|it| Some((it, mark_on(it, &claim.source)?)));
+    let usable = marked.filter(|(node, mark)| node.has_contact() && mark.id == claim.mark.id);
+    usable.max_by_key(|(_, mark)| mark.generation).map(|(node, _)| node.as_ref())
+}
+
+/// Says how to return to the copy on [`old_copy_node`].
+pub fn old_copy_cure(state: &State, claim: &DataClaim) -> Option<String> {
+    let node = old_copy_node(state, claim)?;
+    let (host, volume, service) = (&node.description.hostname, &claim.source, &claim.service);
+    let activation = match node.spec.availability {
+        Availability::Active => String::new(),
+        _ => format!("`skep node update --availability active {host}`, "),
+    };
+    Some(format!(
+        "return to the complete copy that the move has left on node {host}, without the later writes, with \
+         {activation}`skep volume restore --node {host} {volume}` and `skep service use-copy {service} --node {host}`"
+    ))
+}
+
 /// Says how to mark the files of a service as a cache. Docker ignores the keys of Skep in a file.
 pub(super) fn cache_cure(state: &State, spec: &ServiceSpec) -> String {
     let command = format!("run `skep service update --label-add {CACHE_LABEL}=true {}`", spec.name);
@@ -198,6 +229,11 @@ impl<'a> DataView<'a> {
         let has_rival = ties.iter().any(|tie| matches!(tie.cause, TieCause::Rival(_)));
         let mut ways = Vec::from_iter(cures.into_iter().map(WayOut::Cure));
         let snapshot = ties.iter().filter(|tie| tie.source == source).find_map(|tie| self.snapshot_return(tie));
+        let old_copy = ties.iter().filter(|tie| tie.source == source).find_map(|tie| match tie.cause {
+            TieCause::Claim(claim) => old_copy_cure(self.state, claim),
+            _ => None,
+        });
+        ways.extend(old_copy.map(WayOut::Cure));
         ways.extend(snapshot.map(WayOut::Snapshot));
         match self.task.placement.volume_move_after {
             _ if !may_end => {}
@@ -226,13 +262,14 @@ impl<'a> DataView<'a> {
             return None;
         }
         let record = self.state.backup_of_data(claim.mark.id?)?;
-        let saved_at = Moment(record.saved_at()?);
         let lost_at = match self.state.node(claim.node) {
             Some(node) if node.status.state == NodeState::Down => Some(node.status.since),
             Some(_) => None,
             None => Some(claim.lost_at),
         };
         let is_lost = lost_at.is_some();
+        let saved_at = if is_lost { record.saved_elsewhere().map(|it| it.saved_at).max() } else { record.saved_at() };
+        let saved_at = Moment(saved_at?);
         // The other members of its cluster have newer data than any snapshot.
         if is_lost && self.state.is_member(claim) {
             return None;

@@ -316,6 +316,7 @@ impl Backups for BackupService {
                 holders::show_outage(&state, copy.last_node(&state), status);
                 status.has_long_pause = copy.policy.is_long_pause(Duration::from_millis(status.pause_ms));
             }
+            record.repositories.iter_mut().for_each(|status| holders::hide_if_beside(copy.last_node(&state), status));
         }
         volumes.extend(uncovered_records(&state).into_iter().filter(|it| is_visible(call.stacks(), it)));
         let mut recoveries = self.store.leader_state().recoveries.clone();

@@ -26,7 +26,13 @@ fn remove_target(world: &mut World, name: &str) {
 
 /// Returns a database with only the automatic target.
 pub(super) fn unattended(policy: &str) -> World {
-    let mut world = database(policy);
+    unattended_on(2, policy)
+}
+
+/// Like [`unattended`], in a swarm with this many nodes.
+pub(super) fn unattended_on(nodes: u32, policy: &str) -> World {
+    let mut world = World::new(nodes);
+    add_database(&mut world, policy);
     remove_target(&mut world, "safe");
     attend(&mut world);
     world

@@ -49,7 +49,9 @@ impl RestoreBed {
 
     fn lead(&mut self, silent: &[String]) {
         let silent: BTreeSet<String> = silent.iter().cloned().collect();
-        jobs::advance(&self.world.state, self.world.now, &silent).into_iter().for_each(|it| self.world.apply(it));
+        jobs::advance(&self.world.state, self.world.now, &silent, &Default::default())
+            .into_iter()
+            .for_each(|it| self.world.apply(it));
     }
 
     fn run_tasks(&mut self) {

@@ -7,7 +7,7 @@
 //! | `target NAME` | Adds a target. Without one, the leader adds `nodes`. |
 //! | `service NAME [LABEL=VALUE]` | Runs a service of the stack `shop` on n1, with a volume of the same name. |
 //! | `wait SECONDS`, `elect` | Lets time pass, or begins the term of another leader. |
-//! | `lose NODE`, `return NODE` | Changes a node. |
+//! | `lose NODE`, `return NODE`, `drain NODE` | Changes a node. |
 //! | `fence` | Ends the tasks of the lost nodes, as their watchdogs do. |
 //! | `stop` | Lets the nodes stop the tasks that the leader has told to. |
 //! | `plan` | Lets the leader decide until it rests. |
@@ -17,7 +17,7 @@
 use std::fmt::Write;
 
 use skep_proto::model::stack::NAMESPACE_LABEL;
-use skep_proto::model::{NodeId, OnDisconnect};
+use skep_proto::model::{Availability, NodeId, OnDisconnect};
 use skep_proto::pb::{BackupFailure, BackupJobPhase as Phase};
 
 use super::*;
@@ -68,6 +68,7 @@ impl ScriptedSwarm {
             ["elect"] => self.watch = RecoveryWatch::new(world.now),
             ["lose", node] => world.set_node_state(number_of(node), NodeState::Down),
             ["return", node] => world.set_node_state(number_of(node), NodeState::Ready),
+            ["drain", node] => world.edit_node(number_of(node), |it| it.spec.availability = Availability::Drain),
             ["fence"] => self.fence(),
             ["stop"] => assert!(world.run_agents(), "no task stops"),
             ["plan"] => return self.plan(),
@@ -250,6 +251,11 @@ fn holder_changes_only_after_a_long_outage() {
 #[test]
 fn volume_that_fits_nowhere_rests() {
     play("full-holder");
+}
+
+#[test]
+fn next_node_gets_a_try_at_once_if_the_holder_is_full() {
+    play("next-holder");
 }
 
 #[test]
