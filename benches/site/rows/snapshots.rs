@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::{Finding, Line, Row, Timing, time_text};
 use crate::cluster::NODES;
-use crate::data::patient_session;
+use crate::data::{patient_session, scatter};
 use crate::http::Browser;
 use crate::machine::output;
 use crate::shop::Part;
@@ -29,7 +29,7 @@ pub(super) const ROW: Row = Row {
         Line { title: "time between two snapshots of PostgreSQL", limit: "6 minutes" },
         Line { title: "time between two snapshots of the uploads", limit: "6 minutes" },
         Line { title: "bytes that a snapshot of PostgreSQL reads", limit: "3 times what it stores" },
-        Line { title: "room on the holder of PostgreSQL after a day", limit: "3 times the volume" },
+        Line { title: "room on the holder of PostgreSQL after a day in fast motion", limit: "3 times the volume" },
     ],
     measure,
 };
@@ -49,7 +49,17 @@ const TURN_AFTER: Duration = Duration::from_secs(210);
 /// Time between two requests of a client that measures a pause.
 const PROBE_PERIOD: Duration = Duration::from_millis(10);
 
-const DAY: Duration = Duration::from_secs(24 * 3_600);
+/// The fast motion has this many rounds. Together, their snapshots add more than three times the volume.
+const FAST_ROUNDS: u64 = 12;
+
+/// Each round changes one in this many accounts, which takes the visitors 40 minutes.
+const ACCOUNTS_PER_CHANGE: u64 = 60;
+
+/// Time between two looks at the room.
+const ROOM_PERIOD: Duration = Duration::from_millis(200);
+
+/// Skep gives a smaller volume this much room. That only counts with `--small`.
+const ROOM_BYTES_MIN: u64 = 2_000_000_000;
 
 /// How a volume has got its next snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,8 +85,6 @@ struct Observation {
 }
 
 fn measure(site: &Site) -> Result<Vec<Finding>> {
-    let first = newest(site, Volume::Postgres)?;
-    let room_before = held_bytes(site, &first, SystemTime::UNIX_EPOCH)?;
     let (mut postgres, mut uploads) = (Vec::new(), Vec::new());
     for _ in 0..PERIODS {
         let before = in_parallel(Volume::LARGE, |volume| newest(site, volume))?;
@@ -87,7 +95,7 @@ fn measure(site: &Site) -> Result<Vec<Finding>> {
         uploads.push(seen[1]);
     }
     let findings = [pause(&postgres), pause(&uploads), period(&postgres), period(&uploads), reads(&postgres)];
-    Ok(findings.into_iter().chain([room(site, &first, room_before)?]).collect())
+    Ok(findings.into_iter().chain([room(site)?]).collect())
 }
 
 fn newest(site: &Site, volume: Volume) -> Result<Snapshot> {
@@ -212,17 +220,57 @@ fn reads(seen: &[Observation]) -> Finding {
     Finding { measured, holds: read <= stored * READ_FACTOR_MAX }
 }
 
-/// Extrapolates the growth since the first snapshot to a day. So it cannot see room that is freed later.
-fn room(site: &Site, first: &Snapshot, before: u64) -> Result<Finding> {
-    let span = newest(site, Volume::Postgres)?.created.duration_since(first.created)?.as_secs();
-    let growth = held_bytes(site, first, SystemTime::UNIX_EPOCH)?.saturating_sub(before);
-    let Some(daily) = (growth * DAY.as_secs()).checked_div(span) else {
-        return Ok(Finding { measured: "it gets no further snapshot".to_owned(), holds: false });
+/// Returns the most room that the snapshots of PostgreSQL take at any time, while they come in fast motion.
+fn room(site: &Site) -> Result<Finding> {
+    let _turn = site.turn();
+    let (first, has_ended) = (newest(site, Volume::Postgres)?, AtomicBool::new(false));
+    let relabel = |flag, label| {
+        let mut command = site.cluster.machine(0).skep_command(&["service", "update", flag, label, "shop_postgres"])?;
+        output(&mut command)
     };
-    let folder = Volume::Postgres.first_folder(site.cluster)?;
-    let (room, size) = (before + daily, bytes_in(&folder, SystemTime::UNIX_EPOCH)?);
-    let measured = format!("{} times, extrapolated from {} minutes", ratio_text(room, size), span / 60);
-    Ok(Finding { measured, holds: room <= size * ROOM_FACTOR_MAX })
+    let watch = || -> Result<u64> {
+        let mut peak = 0;
+        while !has_ended.load(Ordering::Relaxed) {
+            peak = peak.max(held_bytes(site, &first, SystemTime::UNIX_EPOCH)?);
+            sleep(ROOM_PERIOD);
+        }
+        Ok(peak)
+    };
+    // Snapshots that a user asks for do not count against the budget, so the schedule must take them.
+    relabel("--label-add", "skep.backup=schedule=@every 10s")?;
+    let (size, peak) = thread::scope(|scope| {
+        let watcher = scope.spawn(watch);
+        let size = (0..FAST_ROUNDS).try_fold(0, |size, round| fast_round(site, round).map(|now| now.max(size)));
+        has_ended.store(true, Ordering::Relaxed);
+        (size, join(watcher))
+    });
+    relabel("--label-rm", "skep.backup")?;
+    let (size, peak) = (size?, peak?);
+    let measured = format!("{} times: {} MB for {} MB", ratio_text(peak, size), peak / 1_000_000, size / 1_000_000);
+    Ok(Finding { measured, holds: peak <= ROOM_BYTES_MIN.max(size * ROOM_FACTOR_MAX) })
+}
+
+/// Changes scattered accounts, and waits for a snapshot that has them. Returns the size of the volume.
+fn fast_round(site: &Site, round: u64) -> Result<u64> {
+    let accounts = site.scale.accounts;
+    let count = accounts / ACCOUNTS_PER_CHANGE;
+    let ids = Vec::from_iter((0..count).map(|number| (scatter(!(round * count + number)) % accounts).to_string()));
+    site.as_client(|| {
+        let mut session = patient_session()?;
+        // Short transactions keep no visitor waiting for a row.
+        for part in ids.chunks(500) {
+            session.sql(&format!("UPDATE accounts SET balance = balance + 1 WHERE id IN ({})", part.join(",")))?;
+        }
+        session.sql("CHECKPOINT").map(drop)
+    })?;
+    let changed = SystemTime::now();
+    while newest(site, Volume::Postgres)?.created < changed {
+        if changed.elapsed()? > PERIOD_MAX {
+            return Err("PostgreSQL gets no further snapshot in fast motion".into());
+        }
+        sleep(Duration::from_secs(1));
+    }
+    bytes_in(&Volume::Postgres.first_folder(site.cluster)?, SystemTime::UNIX_EPOCH)
 }
 
 fn ratio_text(bytes: u64, base: u64) -> String {
