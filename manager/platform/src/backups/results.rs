@@ -37,10 +37,14 @@ pub(super) fn record_after(
     // The first snapshot reads everything, so it says nothing about the next.
     let has_saved = job.kind() == Kind::Snapshot && record.saved_at() != stored.saved_at();
     if has_saved && stored.has_snapshot() && state.feature_level() >= feature::NEWEST {
-        let work_ms = now.0.saturating_sub(job.started_at);
-        pace::note_cost(&mut record, pb::SnapshotCost { work_ms, pause_ms: job.pause_ms });
+        pace::note_cost(&mut record, pb::SnapshotCost { work_ms: duration_ms(job, now), pause_ms: job.pause_ms });
     }
     (record != *stored).then_some(record)
+}
+
+/// Returns the cost of a snapshot. A trim is rare, and must not slow the next snapshots down.
+fn duration_ms(job: &pb::BackupJob, now: Moment) -> u64 {
+    now.0.saturating_sub(job.started_at).saturating_sub(job.trim_ms)
 }
 
 /// Returns the part of a job in a target, unless a user has replaced that target meanwhile.
@@ -62,11 +66,6 @@ impl RepositoryResult<'_> {
 
     fn has_failed(&self) -> bool {
         !self.error().0.is_empty()
-    }
-
-    /// Returns the cost of the snapshot. A trim is rare, and must not slow the next snapshots down.
-    fn duration_ms(&self) -> u64 {
-        self.now.0.saturating_sub(self.job.started_at).saturating_sub(self.job.trim_ms)
     }
 
     fn store_in(&self, status: &mut pb::RepositoryStatus) {
@@ -99,7 +98,7 @@ impl RepositoryResult<'_> {
         let is_incremental = status.has_snapshot() && status.state() != RepositoryState::Untried && has_same_holder;
         let is_measured = is_incremental && !place.holder.is_empty();
         (status.work_ms, status.added_bytes) =
-            if is_measured { (self.duration_ms(), place.added_bytes) } else { (0, 0) };
+            if is_measured { (duration_ms(job, self.now), place.added_bytes) } else { (0, 0) };
         status.forget_failures();
         status.tried_at = self.now.0;
         status.saved_at = job.started_at;
@@ -121,7 +120,7 @@ impl RepositoryResult<'_> {
             status.needed_pause_ms = job.needed_pause_ms;
         }
         // A job that has only waited for its target has cost nothing.
-        status.work_ms = if job.done_bytes > 0 { self.duration_ms() } else { 0 };
+        status.work_ms = if job.done_bytes > 0 { duration_ms(job, self.now) } else { 0 };
         status.added_bytes = 0;
         status.tried_at = self.now.0;
         status.failures = status.failures.saturating_add(1);
