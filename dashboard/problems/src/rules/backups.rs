@@ -6,6 +6,7 @@ use skep_proto::pb::{self, BackupTargetMode};
 
 use super::Finding;
 use super::pace::slow_pace;
+use super::tracking::lack_of_tracking;
 use crate::words::{Tone, duration, encode, quote};
 
 /// The first copy of the managers' state is missing after this time.
@@ -98,6 +99,7 @@ pub(super) fn of_volume(volume: &pb::VolumeBackup, targets: &[pb::BackupTarget],
                 (Tone::Bad, format!("There is no copy of {subject}: its snapshot to {target} failed"))
             }
             _ if target == NODES && !is_lasting => continue,
+            _ if status.needed_pause_ms > 0 => (Tone::Bad, format!("No snapshot of {subject} fits its pause")),
             _ => (Tone::Warning, format!("The snapshot of {subject} to {target} failed")),
         };
         let cause = if status.error.is_empty() { "two scheduled runs have not finished" } else { &status.error };
@@ -147,6 +149,7 @@ fn long_pause(volume: &pb::VolumeBackup, subject: &str, page: &str) -> Option<Fi
         Some(pace) => format!("the last pause took {pause}, and the volume gets a snapshot only {pace}"),
         None => format!("the last pause took {pause}, because of many or busy files"),
     };
+    let reason = reason + &lack_of_tracking(volume);
     let advice =
         "use `tar_command` for a database or `mode: live` for other files, or accept it with a larger `max_pause`";
     Some(Finding::new(format!("pause/{}", volume.name), Tone::Warning, title, page.to_owned()).because(&reason, advice))
@@ -192,7 +195,7 @@ mod tests {
         for (saved_at, saved_elsewhere_at, needed_pause_ms, expected) in [
             (0, 0, 0, Some((Tone::Bad, true))),
             (0, 0, 13_000, Some((Tone::Bad, false))),
-            (1, 0, 13_000, Some((Tone::Warning, false))),
+            (1, 0, 13_000, Some((Tone::Bad, false))),
             (1, 0, 0, None),
             (0, 1, 0, None),
         ] {

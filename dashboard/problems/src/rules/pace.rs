@@ -4,6 +4,7 @@ use skep_proto::pb;
 
 use super::Finding;
 use super::backups::long_pause_ms;
+use super::tracking::lack_of_tracking;
 use crate::words::Tone;
 
 /// Returns the pace of a volume, if its cost has slowed it.
@@ -48,7 +49,8 @@ pub(super) fn of_recoveries(volumes: &[pb::VolumeBackup]) -> Vec<Finding> {
         let pace = slow.pace;
         let title = format!("A recovery of {} loses {}", slow.subject(), pace.loss_text());
         let pause = pace.other_pause().map(|pause| format!(" ({pause})")).unwrap_or_default();
-        let reason = format!("`recover_after` asks for a snapshot each minute, but gets one {pace}{pause}");
+        let lack = lack_of_tracking(slow.first);
+        let reason = format!("`recover_after` asks for a snapshot each minute, but gets one {pace}{pause}{lack}");
         let advice = format!(
             "{}, or accept the loss with `x-skep: {{backup: {{schedule: \"@every {}m\"}}}}` on each volume",
             slow.advice(),
@@ -62,7 +64,13 @@ pub(super) fn of_recoveries(volumes: &[pb::VolumeBackup]) -> Vec<Finding> {
 /// Returns a note for the other slow volumes.
 pub(super) fn notes(volumes: &[pb::VolumeBackup]) -> Vec<String> {
     let note = |slow: SlowVolumes<'_>| {
-        format!("the snapshots of {} are taken only {}; to get more, {}", slow.subject(), slow.pace, slow.advice())
+        let lack = lack_of_tracking(slow.first);
+        format!(
+            "the snapshots of {} are taken only {}{lack}; to get more, {}",
+            slow.subject(),
+            slow.pace,
+            slow.advice()
+        )
     };
     slow_volumes(volumes).into_iter().filter(|it| !it.pace.is_for_recovery).map(note).collect()
 }
