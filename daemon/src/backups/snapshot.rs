@@ -89,7 +89,11 @@ fn note_error(place: &mut pb::JobRepository, error: &RepoError) {
     place.set_failure(super::failure_of(error).unwrap_or_default());
 }
 
-fn with_remedy(error: RepoError, job: &pb::BackupJob) -> RepoError {
+/// Adds the cure to the error of a capture. The job gets the pause that it would need.
+fn with_remedy(error: RepoError, job: &mut pb::BackupJob) -> RepoError {
+    if let RepoErrorKind::PauseTooLong(needed) = error.kind() {
+        job.needed_pause_ms = millis(needed).max(1);
+    }
     let remedy = match error.kind() {
         RepoErrorKind::PauseExpired | RepoErrorKind::PauseTooLong(_) => "raise max_pause",
         RepoErrorKind::SpoolFull => "free some space",
@@ -256,9 +260,6 @@ impl BackupWorker {
         let report = capture(request, meter).await;
         self.follow_trackers(job, works);
         job.pause_ms = pause.map_or(0, |pause| millis(pause.longest()));
-        if let Err(RepoErrorKind::PauseTooLong(needed)) = report.as_ref().map_err(RepoError::kind) {
-            job.needed_pause_ms = millis(needed).max(1);
-        }
         let report = report.map_err(|error| with_remedy(error, job))?;
         job.pause_ms = millis(report.pause);
         record(job, report, &repositories, keep).await;

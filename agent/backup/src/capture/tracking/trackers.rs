@@ -133,7 +133,11 @@ impl Trackers {
     pub async fn check(&self, work: PathBuf) {
         let Some(slot) = self.0.slots.lock().get(&work).cloned() else { return };
         let trackers = self.clone();
-        let _ = Job::run(&Meter::default(), move |job| Ok(trackers.check_slot(&slot, &job))).await;
+        let check = move |job| {
+            trackers.check_slot(&slot, &job);
+            Ok(())
+        };
+        let _ = Job::run(&Meter::default(), check).await;
     }
 
     /// Ends the trackers whose work folder is gone, or that no capture has used for more than a week.
