@@ -110,9 +110,10 @@ impl RoomFacts {
         // After the trim for the first refusal, the unused data is the part of the second attempt that has fitted.
         let is_pressed = self.refusals > 1 && self.space.untrimmed < 2 * UNTRIMMED_MAX;
         let fitted = if is_pressed { stored.saturating_sub(pinned + asked + sum(Standing::Spare)) } else { 0 };
-        let headroom = self.headroom().max(2 * fitted);
+        let wanted = self.headroom().max(2 * fitted);
         // If the next snapshot does not even fit beside the pinned ones, no loss of history would help.
-        let capacity = Some(self.capacity()).filter(|it| *it >= pinned.saturating_add(headroom)).unwrap_or(u64::MAX);
+        let can_fit = self.capacity() >= pinned.saturating_add(wanted);
+        let (capacity, headroom) = if can_fit { (self.capacity(), wanted) } else { (u64::MAX, self.headroom()) };
         let limit = budget.saturating_add(asked).min(capacity);
         let usable = limit.saturating_sub(headroom).saturating_sub(pinned + asked);
         let share = |percent: u64| usable / 100 * percent;
