@@ -103,6 +103,7 @@ fn snapshots_of_a_removed_stack_go_after_thirty_days_as_announced() {
     manager.import_busybox("tools");
     deploy(manager, "node.role==manager", "@yearly");
     wait_for_start(manager, "new");
+    wait_for("the first snapshot", SOON, || skep(manager, "volume snapshot ls -q shop_data").out.chars().next());
     let notice = skep(manager, "stack rm --volumes shop").err;
     assert_has(&notice, "deletes the snapshots of stack shop in 30 days");
     let days = || skep(manager, "volume snapshot ls --removed --format {{.DaysLeft}}").out.trim().parse::<u32>().ok();
