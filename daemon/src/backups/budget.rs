@@ -21,6 +21,9 @@ const HISTORY_PERCENT: u64 = 60;
 const TRIMMED_PERCENT: u64 = 75;
 const GROWTH_PERCENT: u64 = 20;
 
+/// Each release with a migration adds a snapshot. Only this many of them come on top of the budget.
+const JOBS_ASKED: usize = 3;
+
 /// Expired data goes after this time, even if the repository hardly grows.
 const UNTRIMMED_MAX: Duration = Duration::from_secs(3_600);
 
@@ -48,11 +51,15 @@ pub(super) fn ranked<'a>(
     rule: TrimRule,
     now: u64,
 ) -> Vec<(Standing, &'a pb::VolumeSnapshot)> {
+    let later_jobs = |it: &pb::VolumeSnapshot| {
+        all.iter().filter(|other| other.cause() == Cause::Job && other.order() > it.order()).count()
+    };
     let standing = |it: &pb::VolumeSnapshot| match it.cause() {
         Cause::Unspecified => Standing::Pinned,
         _ if pinned.contains(&it.order()) => Standing::Pinned,
         _ if rule != TrimRule::Budget => Standing::Asked,
         Cause::Schedule => Standing::Spare,
+        Cause::Job if later_jobs(it) >= JOBS_ASKED => Standing::Spare,
         _ if now.saturating_sub(it.created_at) < PROTECTED_MS => Standing::Asked,
         _ => Standing::Spare,
     };
@@ -165,7 +172,8 @@ mod tests {
         use Cause::{Job, Schedule, Unspecified, User};
         use TrimRule::{Budget, Keep};
         type Case = (TrimRule, &'static [(Cause, u64, u64)], &'static str);
-        let cases: [Case; 6] = [
+        let cases: [Case; 7] = [
+            (Budget, &[(Job, 29, 9), (Job, 29, 9), (Job, 29, 9), (Job, 30, 9)], "Pinned4 Asked3 Asked2 Spare1"),
             (Budget, &[(Schedule, 30, 9), (Schedule, 30, 9), (Schedule, 30, 9)], "Pinned3 Spare2 Spare1"),
             (Keep, &[(Schedule, 30, 9), (Schedule, 30, 9)], "Pinned2 Asked1"),
             (Budget, &[(User, 22, 9), (Job, 23, 9), (Schedule, 29, 9), (User, 30, 9)], "Pinned4 Asked2 Spare3 Spare1"),
