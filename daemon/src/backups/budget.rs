@@ -81,6 +81,8 @@ pub(super) struct RoomFacts {
     pub(super) room_bytes: Option<i64>,
     /// The bytes that the next snapshot will probably add.
     pub(super) next_bytes: u64,
+    /// After a refusal: the bytes by which the volume is larger than its last snapshot.
+    pub(super) grown_bytes: u64,
     /// The number of the last attempts that have found no room, up to two.
     pub(super) refusals: u32,
 }
@@ -117,7 +119,7 @@ impl RoomFacts {
         // After the trim for the first refusal, the unused data is the part of the second attempt that has fitted.
         let is_pressed = self.refusals > 1 && self.space.untrimmed < 2 * UNTRIMMED_MAX;
         let fitted = if is_pressed { stored.saturating_sub(pinned + asked + sum(Standing::Spare)) } else { 0 };
-        let wanted = self.headroom().max(2 * fitted);
+        let wanted = self.headroom().max(2 * fitted).max(self.grown_bytes);
         // If the next snapshot does not even fit beside the pinned ones, no loss of history would help.
         let can_fit = self.capacity() >= pinned.saturating_add(wanted);
         let (capacity, headroom) = if can_fit { (self.capacity(), wanted) } else { (u64::MAX, self.headroom()) };
@@ -201,7 +203,7 @@ mod tests {
 
     fn facts(stored_bytes: u64, room_bytes: Option<i64>, next_bytes: u64, refusals: u32) -> RoomFacts {
         let space = RepositorySpace { stored_bytes, trim_above_bytes: 9_000, untrimmed: Duration::ZERO };
-        RoomFacts { space, room_bytes, next_bytes, refusals }
+        RoomFacts { space, room_bytes, next_bytes, grown_bytes: 0, refusals }
     }
 
     #[test]
@@ -233,6 +235,7 @@ mod tests {
             ("the first refusal", facts(22_000, Some(-3_000), 240, 1), ASKED, 3),
             ("the second refusal", facts(22_000, Some(-3_000), 240, 2), ASKED, 2),
             ("a large snapshot that keeps failing", facts(25_000, Some(0), 0, 2), ASKED, 2),
+            ("an import that cannot fit", RoomFacts { grown_bytes: 30_000, ..facts(25_000, Some(0), 0, 2) }, ASKED, 4),
         ] {
             assert_eq!(facts.plan(12_000, usage).kept, expected, "{name}");
         }

@@ -7,10 +7,11 @@ use skep_backup::{ContentId, Meter, Repository};
 use skep_proto::model::backup_policy::Retention;
 use skep_proto::model::moment::millis;
 use skep_proto::pb::{self, BackupFailure, TrimRule};
+use skep_runtime::files::size_bytes;
 
 use super::budget::{self, RoomFacts};
-use super::snapshot::list;
-use super::{BackupWorker, RepoResult, error_text, retention};
+use super::snapshot::{find, list};
+use super::{BackupWorker, RepoResult, blocking, error_text, local, retention};
 
 /// The repository of one volume on its holder.
 struct HeldRepository {
@@ -92,10 +93,15 @@ impl BackupWorker {
         let repository = self.targets.open(job, backup, &without_error).await?;
         let space = repository.space().await?;
         let room_bytes = self.targets.room_on_holder(backup, place).await?;
-        Ok(HeldRepository {
-            repository,
-            facts: RoomFacts { space, room_bytes, next_bytes: next_bytes(place), refusals },
-        })
+        let mut facts = RoomFacts { space, room_bytes, next_bytes: next_bytes(place), grown_bytes: 0, refusals };
+        if refusals > 0
+            && let Some(wanted) = job.volumes.iter().find(|it| it.backup == backup).cloned()
+        {
+            let volumes = self.containers.volumes().clone();
+            let size = blocking(move || size_bytes(&find(&volumes, &wanted)?.path).map_err(local)).await?;
+            facts.grown_bytes = size.saturating_sub(list(&repository).await?.last().map_or(0, |it| it.size_bytes));
+        }
+        Ok(HeldRepository { repository, facts })
     }
 }
 
