@@ -4,7 +4,7 @@
 //! time as the target has room for. It leaves a mark that says when the next one is worth its cost.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Repository;
 use super::inventory::{Inventory, TrimMark};
@@ -18,6 +18,10 @@ use crate::job::Meter;
 
 /// A pack with a smaller used share is repacked even below the goal. That frees more than it copies.
 const USED_PERCENT_MIN: u64 = 40;
+
+/// The next snapshot waits for a trim. So it ends after this time, with batches of this size, once there is room.
+const TIME_MAX: Duration = Duration::from_secs(30);
+const BATCH_BYTES_MAX: u64 = 512 << 20;
 
 /// The size of a repository, and the mark of its last trim.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -85,6 +89,7 @@ fn usage(files: &RepoFiles, snapshots: &[ContentId]) -> Result<Vec<u64>> {
 }
 
 fn trim(mut pruner: Pruner<'_>, goal: TrimGoal) -> Result<PruneReport> {
+    let began = Instant::now();
     let waste = pruner.waste();
     pruner.remove_unused(waste.iter().filter(|(_, it)| **it == Waste::Whole).map(|(id, _)| *id).collect())?;
     let mut partly_used = pruner.partly_used();
@@ -95,7 +100,11 @@ fn trim(mut pruner: Pruner<'_>, goal: TrimGoal) -> Result<PruneReport> {
     let mut open = partly_used.into_iter().peekable();
     loop {
         let mut stored = pruner.stored_bytes();
-        let mut spare = goal.peak_bytes.saturating_sub(stored);
+        // Without a new mark, the trim after the next snapshot continues.
+        if began.elapsed() > TIME_MAX && stored.saturating_add(goal.growth_bytes) <= goal.peak_bytes {
+            return pruner.finish();
+        }
+        let mut spare = goal.peak_bytes.saturating_sub(stored).min(BATCH_BYTES_MAX);
         let mut batch = BTreeSet::new();
         while let Some(pack) = open.next_if(|it| it.used_bytes <= spare && (is_cheap(it) || stored > goal.stored_bytes))
         {
