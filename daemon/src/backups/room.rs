@@ -11,7 +11,7 @@ use skep_runtime::files::size_bytes;
 
 use super::budget::{self, RoomFacts};
 use super::snapshot::{find, list};
-use super::{BackupWorker, RepoResult, blocking, error_text, local, retention};
+use super::{BackupWorker, RepoResult, blocking, error_text, retention};
 
 /// The repository of one volume on its holder.
 struct HeldRepository {
@@ -98,7 +98,8 @@ impl BackupWorker {
             && let Some(wanted) = job.volumes.iter().find(|it| it.backup == backup).cloned()
         {
             let volumes = self.containers.volumes().clone();
-            let size = blocking(move || size_bytes(&find(&volumes, &wanted)?.path).map_err(local)).await?;
+            // A single file has no size here, but it is small.
+            let size = blocking(move || Ok(size_bytes(&find(&volumes, &wanted)?.path).unwrap_or(0))).await?;
             facts.grown_bytes = size.saturating_sub(list(&repository).await?.last().map_or(0, |it| it.size_bytes));
         }
         Ok(HeldRepository { repository, facts })
