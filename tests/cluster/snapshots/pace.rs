@@ -24,11 +24,12 @@ fn costly_snapshots_show_their_progress_their_pace_and_the_real_loss() {
         result.err
     };
     let listed = || manager.column(&["volume", "ls", "--cluster"], "{{.LastSnapshot}}; {{.Pace}}").concat();
+    wait_for("the target", SOON, || skep(manager, "backup-target ls").out.find("nodes"));
     assert_has(&deploy(""), "without about a minute of writes");
     wait_for("the first record", SOON, || listed().find("every minute"));
     skep(manager, "volume snapshot create -d shop_data").ok();
     wait_for_value("the first snapshot", "the first one has read 0B; every minute", listed);
-    skep(manager, "exec shop_db touch /d/go").ok();
+    skep(manager, "exec shop_db busybox touch /d/go").ok();
     (0..3).for_each(|_| drop(snapshot(manager, "shop_data")));
 
     assert_has(&listed(), " minutes, because each snapshot takes ");
