@@ -19,6 +19,7 @@ need_first_packages() {
   need ssh openssh-client
   need strip binutils
   need mkfs.ext4 e2fsprogs
+  need fincore util-linux-extra
   need mkfs.xfs xfsprogs
   need mkfs.btrfs btrfs-progs
   need docker-registry docker-registry
