@@ -14,7 +14,7 @@ const DISK_BYTES: u64 = 1100 << 20;
 
 const PARTITION: &str = "soak ext4 partition 200";
 const OTHERS: &str = "soak xfs partition 40
-    for device in linear two_segments mirror encrypted; do soak ext4 $device 20 SKEP_SOAK_MAY_REFUSE=1; done";
+    for device in linear two_segments striped mirror encrypted; do soak ext4 $device 20; done";
 
 fn soak(files: Option<VmFiles>, name: &str, runs: &str) {
     let Some(mut files) = files else { return };

@@ -8,7 +8,6 @@
 //! |---|---|
 //! | `SKEP_SOAK_ROUNDS`, `SKEP_SOAK_SEED` | The number of rounds, and the seed. |
 //! | `SKEP_SOAK_FOLDER` | An empty folder, in place of a new filesystem on a loop device. |
-//! | `SKEP_SOAK_MAY_REFUSE` | The tracker may refuse the device or doubt often. Each copy must still be right. |
 #![cfg(test)]
 
 #[expect(dead_code, reason = "the other test program uses the rest")]
@@ -191,7 +190,6 @@ impl Soak {
     fn wrong_status(&self) -> Option<String> {
         match self.status() {
             Tracking::Active { .. } => None,
-            Tracking::Impossible(_) if may_refuse() => None,
             status => Some(format!("the status is {status:?}")),
         }
     }
@@ -226,11 +224,7 @@ impl Soak {
         // A tracker that reads everything is always right, so such a run proves nothing.
         let Totals { read_bytes, volume_bytes, .. } = self.totals;
         let is_confident = matches!(self.status(), Tracking::Active { doubts } if u64::from(doubts) <= 1 + rounds / 20);
-        assert!(may_refuse() || is_confident, "the tracker has doubted too often");
-        assert!(may_refuse() || (1..volume_bytes / 2).contains(&read_bytes), "the captures have read {read_bytes}");
+        assert!(is_confident, "the tracker has doubted too often");
+        assert!((1..volume_bytes / 2).contains(&read_bytes), "the captures have read {read_bytes}");
     }
-}
-
-fn may_refuse() -> bool {
-    env::var_os("SKEP_SOAK_MAY_REFUSE").is_some()
 }

@@ -23,8 +23,8 @@ pub(super) struct TracedDisk {
     folder: PathBuf,
     /// Its number, as the kernel writes it in events.
     pub(super) number: u32,
-    /// The event for a finished write. A device without a queue of its own has no requests.
-    pub(super) event: &'static str,
+    /// The events for its writes. A device without a queue of its own has no requests, and may split a write.
+    pub(super) events: &'static [&'static str],
 }
 
 /// A filesystem whose writes can be traced.
@@ -67,8 +67,12 @@ impl TracedDisk {
         }
         let text = fs::read_to_string(folder.join("dev"))?;
         let (major, minor) = text.split_once(':').ok_or(io::ErrorKind::InvalidData)?;
-        let event = if folder.join("mq").exists() { "block_rq_complete" } else { "block_bio_complete" };
-        Ok((Self { number: parsed::<u32>(major)? << 20 | parsed::<u32>(minor)?, folder, event }, start))
+        let events: &[_] = if folder.join("mq").exists() {
+            &["block_rq_complete"]
+        } else {
+            &["block_bio_complete", "block_bio_queue"]
+        };
+        Ok((Self { number: parsed::<u32>(major)? << 20 | parsed::<u32>(minor)?, folder, events }, start))
     }
 
     /// Returns the sectors that the disk has written, by its own counter. *Source:* `Documentation/block/stat.rst`.

@@ -26,7 +26,7 @@ const GENERATIONS_MAX: usize = 64;
 const QUICK_TRIES: u32 = 8;
 const PATIENT_TRIES: u32 = 5_000;
 
-/// A striped or thin device splits a write of this size, and then reports only its last part.
+/// A striped or thin device splits a write of this size, and all its parts must appear.
 const PROBE_BYTES: usize = 1 << 20;
 
 pub(super) struct WriteMarks {

@@ -3,7 +3,7 @@
 //! The trace is read as text, in which the kernel has merged all processors. Tracepoints are no stable interface, so
 //! a line that is not understood counts as a lost event. The probe and the counter of the disk check the rest.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 use std::ops::Range;
@@ -48,6 +48,7 @@ pub(super) struct Written {
 
 #[derive(Debug, PartialEq, Eq)]
 enum TraceEvent {
+    Queue(Range<u64>),
     Write(Range<u64>),
     Shift(u64),
 }
@@ -60,10 +61,36 @@ impl TraceEvent {
             let sector: u64 = before.rsplit(' ').next()?.parse().ok()?;
             // A command for the device itself, such as a query of SMART, has no sector.
             let count = if sector == u64::MAX { 0 } else { after.split(' ').next()?.parse().ok()? };
-            return Some(Self::Write(if count == 0 { 0..0 } else { sector..sector.checked_add(count)? }));
+            let sectors = if count == 0 { 0..0 } else { sector..sector.checked_add(count)? };
+            return Some(if name == "block_bio_queue" { Self::Queue(sectors) } else { Self::Write(sectors) });
         }
         let number = fields.split_once(" ino ")?.1.split_whitespace().next()?;
         number.strip_prefix("0x").map_or(number.parse(), |hex| u64::from_str_radix(hex, 16)).ok().map(Self::Shift)
+    }
+}
+
+/// The first sectors of the writes that have begun, by their ends. LVM and LUKS split a large write, and the event for
+/// its end then names only the last part.
+#[derive(Default)]
+struct RunningWrites(BTreeMap<u64, Vec<u64>>);
+
+impl RunningWrites {
+    fn begin(&mut self, sectors: Range<u64>) {
+        self.0.entry(sectors.end).or_default().push(sectors.start);
+    }
+
+    /// Returns the sectors that may have been written, and the number that the disk counts for them.
+    fn finish(&mut self, last_part: Range<u64>) -> (Range<u64>, u64) {
+        let Range { start, end } = last_part;
+        let mut starts = self.0.remove(&end).unwrap_or_default();
+        // Of several writes with one end, any may have finished. The longest one so counts as the last.
+        starts.sort_unstable();
+        let first = starts.first().map_or(start, |first| start.min(*first));
+        let counted = end - starts.pop().unwrap_or(start);
+        if !starts.is_empty() {
+            self.0.insert(end, starts);
+        }
+        (first..end, counted)
     }
 }
 
@@ -80,6 +107,7 @@ struct TraceReader {
     /// When this file closes, the kernel stops the trace and frees its buffers. So it does after a crash.
     _buffers: File,
     line: String,
+    running: RunningWrites,
     /// The value that the counter of the disk has if all its writes were traced.
     sectors: u64,
     /// The sectors by which the trace was ahead of the counter at the last look.
@@ -99,12 +127,14 @@ impl DiskTrace {
         )?;
         // A request that writes zeros has no letter of its own, so the filter names what is no write.
         let filter = format!(r#"dev == {} && nr_sector > 0 && !(rwbs ~ "R*") && !(rwbs ~ "D*")"#, disk.number);
-        instance.set(&format!("events/block/{}/filter", disk.event), &filter)?;
-        instance.set(&format!("events/block/{}/enable", disk.event), "1")?;
+        for event in disk.events {
+            instance.set(&format!("events/block/{event}/filter"), &filter)?;
+            instance.set(&format!("events/block/{event}/enable"), "1")?;
+        }
         let pipe = BufReader::new(instance.open("trace_pipe", OFlags::NONBLOCK)?);
         let sectors = disk.written_sectors()?;
-        let reader =
-            TraceReader { pipe, _buffers: buffers, line: String::new(), sectors, lead: 0, consumers: Vec::new() };
+        let (line, running, consumers) = Default::default();
+        let reader = TraceReader { pipe, _buffers: buffers, line, running, sectors, lead: 0, consumers };
         let trace = Arc::new(Self { disk, reader: Mutex::new(Ok(reader)), instance });
         keep_draining(&trace, |trace| trace.with_reader(TraceReader::drain))?;
         Ok(trace)
@@ -163,8 +193,10 @@ impl TraceReader {
                 result => result?,
             };
             match TraceEvent::parse(&self.line).ok_or_else(|| io::Error::other(self.line.clone()))? {
-                TraceEvent::Write(sectors) => {
-                    self.sectors += sectors.end - sectors.start;
+                TraceEvent::Queue(sectors) => self.running.begin(sectors),
+                TraceEvent::Write(last_part) => {
+                    let (sectors, counted) = self.running.finish(last_part);
+                    self.sectors += counted;
                     let per_block = BLOCK_BYTES / SECTOR_BYTES;
                     for written in &consumers {
                         written.lock().blocks.insert_range(sectors.start / per_block..sectors.end.div_ceil(per_block));
@@ -253,11 +285,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn last_part_of_a_write_stands_for_all_of_it() {
+        let mut running = RunningWrites::default();
+        [0..128, 64..128, 128..256].into_iter().for_each(|sectors| running.begin(sectors));
+        let finished = [120..128, 248..256, 120..128, 120..128].map(|last_part| running.finish(last_part));
+        assert_eq!(finished, [(0..128, 64), (128..256, 128), (0..128, 128), (120..128, 8)]);
+        assert!(running.0.is_empty());
+    }
+
+    #[test]
     fn only_known_lines_are_events() {
         for (line, expected) in [
             ("block_rq_complete: 8,0 WS () 2048 + 16 [0]\n", Some(TraceEvent::Write(2048..2064))),
             ("block_rq_complete: 7,3 NS () 8 + 8 be,0,4 [0]\n", Some(TraceEvent::Write(8..16))),
             ("block_bio_complete: 253,0 FWS 96 + 8 [-5]\n", Some(TraceEvent::Write(96..104))),
+            ("block_bio_queue: 253,0 WS 64 + 40 [a: 1 + 2]\n", Some(TraceEvent::Queue(64..104))),
             ("block_rq_complete: 8,0 N () 18446744073709551615 + 1 [0]\n", Some(TraceEvent::Write(0..0))),
             ("ext4_collapse_range: dev 7,0 ino 12 offset 4096 len 8192\n", Some(TraceEvent::Shift(12))),
             ("xfs_insert_file_space: dev 7:0 ino 0x83\n", Some(TraceEvent::Shift(0x83))),
