@@ -9,6 +9,7 @@ mod undo;
 use std::fs;
 use std::path::PathBuf;
 
+use crate::support::disk::Disk;
 use crate::support::swarm::Swarm;
 use crate::support::{CommandResult, Machine, SOON, TestNetwork, busybox_tar, can_run, wait_for, wait_for_value};
 
@@ -253,6 +254,29 @@ fn volumes_of_a_task_show_one_moment() {
     skep(&machine, "volume snapshot restore shop_data").ok();
     let [wal, data] = ["shop_wal", "shop_data"].map(|volume| read(&machine, volume, "rows").lines().count());
     assert!(data > 0 && (data..=data + 1).contains(&wal), "{wal} and {data}");
+}
+
+#[test]
+fn mount_point_keeps_its_files_while_another_volume_of_its_task_is_restored() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let point = tempfile::tempdir().unwrap();
+    let _disk = Disk::small(point.path(), 8);
+    let machine = single(&network);
+    let (uploads, source) = (point.path().join("rows"), point.path().display());
+    fs::write(&uploads, "early").unwrap();
+    // The folder of a database gets snapshots at any path.
+    deploy(&machine, DATABASE, &format!("'data:/d', '{source}:/var/lib/mysql'"), "").ok();
+    assert_eq!(save_good_rows(&machine, &machine).lines().count(), 2);
+    fs::write(file(&machine, "shop_data", "rows"), "bad").and_then(|()| fs::write(&uploads, "late")).unwrap();
+    assert_has(&skep(&machine, &format!("volume snapshot restore {source}")).refused(1), "is a mount point");
+    let restored = skep(&machine, "volume snapshot restore shop_data");
+    assert_has(&restored.err, "is a mount point, so it keeps its present files");
+    restored.ok();
+    wait_for_start(&machine, "good");
+    assert_eq!(fs::read_to_string(&uploads).unwrap(), "late");
 }
 
 #[test]

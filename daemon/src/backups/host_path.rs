@@ -103,12 +103,21 @@ impl PathCopy {
         Some(self.sibling("replaced")).filter(|it| it.exists())
     }
 
+    fn is_mount_point(&self) -> bool {
+        let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
+        device(&self.path).is_some_and(|own| Some(own) != device(self.parent()))
+    }
+
+    /// Returns the id of the present data, if no copy can take its place because it is a mount point.
+    pub(super) fn mounted_id(&self) -> Option<u64> {
+        self.is_mount_point().then(|| identity(&self.volumes, &self.path).ok())?
+    }
+
     /// Checks that the path can be renamed. A symbolic link may lead to a folder of the machine.
     pub(super) fn check(&self) -> RepoResult<()> {
-        let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
         let obstacle = if HostPathKind::of(&self.path) == HostPathKind::Machine {
             "belongs to the machine"
-        } else if device(&self.path).is_some_and(|own| Some(own) != device(self.parent())) {
+        } else if self.is_mount_point() {
             "is a mount point"
         } else {
             return Ok(());

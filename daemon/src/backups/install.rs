@@ -33,6 +33,8 @@ pub(super) struct RestoredCopy {
     /// The name of the copy until it is installed. An anonymous volume keeps it.
     pub(super) copy: String,
     pub(super) order: pb::BackupJobVolume,
+    /// Whether it is in the job only because a task uses it with the volume that the user has named.
+    is_partner: bool,
 }
 
 /// How far a copy has come on the disk.
@@ -64,8 +66,9 @@ fn must_continue(stages: &[CopyStage]) -> bool {
 
 /// Installs the copies that are not yet installed, unless `check` refuses one of them.
 pub(super) fn install(copies: &[RestoredCopy], check: impl Fn(&RestoredCopy) -> RepoResult<()>) -> Installation {
-    copies.iter().for_each(RestoredCopy::accept_loss);
-    let checked = copies.iter().try_for_each(|copy| match copy.stage() {
+    let replacing = Vec::from_iter(copies.iter().filter(|copy| copy.staying_id().is_none()));
+    replacing.iter().for_each(|copy| copy.accept_loss());
+    let checked = replacing.iter().try_for_each(|copy| match copy.stage() {
         CopyStage::Lost => Err(refused(format!(
             "the restored copy of volume {} is gone; mount its disk, and repeat the restore",
             copy.order.volume
@@ -75,7 +78,7 @@ pub(super) fn install(copies: &[RestoredCopy], check: impl Fn(&RestoredCopy) -> 
     });
     match checked.and_then(|()| copies.iter().map(RestoredCopy::install).collect()) {
         Ok(ids) => Installation::Done(ids),
-        Err(error) if must_continue(&Vec::from_iter(copies.iter().map(RestoredCopy::stage))) => {
+        Err(error) if must_continue(&Vec::from_iter(replacing.iter().map(|copy| copy.stage()))) => {
             Installation::Blocked(error)
         }
         Err(error) => Installation::Failed(error),
@@ -85,7 +88,12 @@ pub(super) fn install(copies: &[RestoredCopy], check: impl Fn(&RestoredCopy) -> 
 impl RestoredCopy {
     /// Returns the copies of a job, in the order of its volumes.
     pub(super) fn of_job(volumes: &Volumes, job: &pb::BackupJob) -> Vec<Self> {
-        let copy = |(position, order)| Self { volumes: volumes.clone(), copy: format!("{}-{position}", job.id), order };
+        let copy = |(position, order)| Self {
+            volumes: volumes.clone(),
+            copy: format!("{}-{position}", job.id),
+            order,
+            is_partner: position > 0 && job.recovery.is_none(),
+        };
         job.volumes.iter().cloned().enumerate().map(copy).collect()
     }
 
@@ -93,6 +101,11 @@ impl RestoredCopy {
     pub(super) fn of_path(&self) -> Option<PathCopy> {
         is_path(&self.order.source)
             .then(|| PathCopy::new(&self.volumes, &self.copy, &self.order.source, &self.order.inner_paths))
+    }
+
+    /// Returns the id of the data, if it keeps its present files. A mount point must not hold back its partners.
+    pub(super) fn staying_id(&self) -> Option<u64> {
+        self.of_path()?.mounted_id().filter(|id| self.is_partner && self.order.replaced_ids.contains(id))
     }
 
     /// Returns the folder for the files, or `None` if the copy is complete.
@@ -185,7 +198,7 @@ impl RestoredCopy {
     /// Returns the id of the installed data.
     fn install(&self) -> RepoResult<u64> {
         if let Some(path) = self.of_path() {
-            return path.install();
+            return self.staying_id().map_or_else(|| path.install(), Ok);
         }
         // A task may have got a volume with a later turn during the download.
         if self.is_anonymous() && self.stage() == CopyStage::Complete {

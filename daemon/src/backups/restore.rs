@@ -60,17 +60,17 @@ async fn until_room_below(copy: &RestoredCopy, bytes: u64) {
 }
 
 impl BackupWorker {
-    /// Returns the copies of a job, if all of them can be installed.
-    async fn copies(&self, job: &pb::BackupJob, allows_tasks: bool) -> RepoResult<Vec<RestoredCopy>> {
+    /// Returns the copies that a job needs with their positions, if all of them can be installed.
+    async fn copies(&self, job: &pb::BackupJob) -> RepoResult<Vec<(usize, RestoredCopy)>> {
         let containers = self.containers.clone();
-        let all = RestoredCopy::of_job(containers.volumes(), job);
-        blocking(move || all.into_iter().map(|copy| check(&containers, &copy, allows_tasks).map(|()| copy)).collect())
-            .await
+        let all = RestoredCopy::of_job(containers.volumes(), job).into_iter().enumerate();
+        let needed = all.filter(|(_, copy)| copy.staying_id().is_none());
+        blocking(move || needed.map(|it| check(&containers, &it.1, true).map(|()| it)).collect()).await
     }
 
     /// Writes and verifies the copies. A copy that an earlier daemon has completed stays.
     pub(super) async fn download(&self, job: &mut pb::BackupJob, meter: &Meter) -> RepoResult<()> {
-        for (position, copy) in self.copies(job, true).await?.into_iter().enumerate() {
+        for (position, copy) in self.copies(job).await? {
             let size_bytes = copy.order.repositories.first().map_or(0, |place| place.size_bytes);
             let begun = copy.clone();
             let begin = move || Ok((begun.begin()?, begun.room_bytes()?));
@@ -135,6 +135,9 @@ impl BackupWorker {
             None => copy.kept().map(|name| format!("volume {name}")),
         });
         job.notices.extend(kept.map(|place| format!("node {} keeps the replaced files in {place}", job.node_name)));
+        job.notices.extend(copies.iter().filter(|copy| copy.staying_id().is_some()).map(|copy| {
+            format!("{} is a mount point, so it keeps its present files; --as NAME restores its snapshot", copy.name())
+        }));
         for (volume, id) in job.volumes.iter_mut().zip(installed?) {
             volume.data_id = id;
         }
