@@ -1,5 +1,6 @@
 //! Cuts the content of one volume into pieces, builds its trees, and gives both to all its targets.
 
+use std::collections::BTreeSet;
 use std::fs::{File, Metadata};
 use std::io::{self, Read};
 use std::mem::take;
@@ -75,9 +76,19 @@ impl Uploader {
         self.hasher = None;
         self.read_bytes = 0;
         self.buffer = AlignedBuffer::new(BATCH_BYTES);
-        let result = pass(self).and_then(|value| self.each_target(SnapshotWriter::flush).map(|()| value));
+        let result = pass(self).and_then(|value| self.flush().map(|()| value));
         self.buffer = AlignedBuffer::default();
         if self.has_targets() { result.map(Some) } else { Ok(None) }
+    }
+
+    /// Waits for the uploads.
+    pub(super) fn flush(&mut self) -> Result<()> {
+        self.each_target(SnapshotWriter::flush)
+    }
+
+    /// Returns the sound packs of each target that is left.
+    pub(super) fn packs(&self) -> impl Iterator<Item = BTreeSet<ContentId>> {
+        self.targets.iter().flatten().map(SnapshotWriter::packs)
     }
 
     pub(super) fn has_targets(&self) -> bool {

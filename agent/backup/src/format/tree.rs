@@ -42,11 +42,20 @@ impl TreeBuilder {
     }
 
     pub(crate) fn add(&mut self, node: &TreeNode) {
-        if self.has_nodes {
+        self.begin_node();
+        serde_json::to_writer(self, node).expect("a node can be written to memory");
+    }
+
+    /// Adds a node that is serialized already.
+    pub(crate) fn add_json(&mut self, json: &[u8]) {
+        self.begin_node();
+        self.write_all(json).expect("a node can be written to memory");
+    }
+
+    fn begin_node(&mut self) {
+        if std::mem::replace(&mut self.has_nodes, true) {
             self.plain.push(b',');
         }
-        self.has_nodes = true;
-        serde_json::to_writer(self, node).expect("a node can be written to memory");
     }
 
     pub(crate) fn finish(mut self) -> Result<Blob<'static>> {

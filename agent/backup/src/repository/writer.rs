@@ -121,6 +121,7 @@ pub(crate) struct SnapshotWriter {
     packs: PackWriter,
     /// The blobs in sound packs, sorted.
     existing: Vec<BlobKey>,
+    existing_packs: Vec<ContentId>,
     added: BTreeSet<BlobKey>,
     lock: RepoLock,
 }
@@ -130,17 +131,23 @@ impl SnapshotWriter {
         let files = RepoFiles::create(repository, job)?;
         let lock = RepoLock::acquire(&files, LockMode::Shared)?;
         let inventory = Inventory::load(&files)?;
-        let mut existing = Vec::new();
+        let (mut existing, mut existing_packs) = (Vec::new(), Vec::new());
         inventory.each_indexed_pack(&files, &mut |pack| {
             if inventory.is_sound(&pack) {
                 existing.extend(pack.blobs.iter().map(IndexedBlob::key));
+                existing_packs.push(pack.id);
             } else if !inventory.notes.damaged.contains(&pack.id) {
                 files.note_damage(inventory.fault(&files, pack.id));
             }
             Ok(())
         })?;
         existing.sort_unstable();
-        Ok(Self { packs: PackWriter::new(files), existing, added: BTreeSet::new(), lock })
+        Ok(Self { packs: PackWriter::new(files), existing, existing_packs, added: BTreeSet::new(), lock })
+    }
+
+    /// Returns the sound packs. After a flush, they have all blobs for which [`Self::has`] is true.
+    pub(crate) fn packs(&self) -> BTreeSet<ContentId> {
+        self.existing_packs.iter().chain(&self.packs.added_packs).copied().collect()
     }
 
     pub(crate) fn has(&self, key: BlobKey) -> bool {

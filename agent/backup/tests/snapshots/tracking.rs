@@ -70,13 +70,14 @@ impl TrackedBed {
         self.snapshot_after(|| ()).await
     }
 
-    /// Runs a script in the instance of tracefs that traces the disk.
+    /// Runs a script in the instance of tracefs that traces the disk. An ended one may still be there, but is off.
     fn in_trace(&self, script: &str) -> String {
         self.bed.sh(&format!(
             r#"filter="dev == $(( $(stat -c '%Hd << 20 | %Ld' .) )) "; mkdir -p trace
             unshare -m bash -ec 'mount -t tracefs none trace
                 for found in $(grep -lsF "$0" trace/instances/skep-*/events/block/block_rq_complete/filter); do
-                    (cd "${{found%/events/*}}"; {script})
+                    instance=${{found%/events/*}}
+                    if grep -qsx 1 $instance/tracing_on; then (cd $instance; {script}); fi
                 done' "$filter""#
         ))
     }
@@ -168,6 +169,25 @@ async fn pause_opens_only_the_touched_files() {
     it.bed.write("new/upload", 4_000);
     assert_eq!(it.capture(scripted(|_| Ok(())), &Meter::default()).await.unwrap().files, 301);
     rustix::io::read(&events, &mut [0_u8; 1024]).unwrap_err();
+}
+
+#[tokio::test]
+async fn each_entry_of_a_changed_directory_is_current_in_later_snapshots() {
+    let Some(it) = TrackedBed::new("ext4", Trackers::eager).await else { return };
+    it.bed.sh("mkdir -p data/a/in data/b; seq 50 | split -l 1 - data/a/; ln data/a/ab data/b/link");
+    it.bed.write("a/large", 5 << 20);
+    for script in [
+        "",
+        "echo more >> a/ab; rm a/aa a/bx; echo new > a/a; echo new > a/zz",
+        "echo row 1<> a/large; chmod 600 a/ac; echo deep > a/in/file",
+        "truncate -s 1k a/large; truncate -s 5M a/ad; mv a/in b",
+        "mv a/ae a/af; rm -r b/in; mkdir b/in",
+    ] {
+        it.bed.sh(&format!("cd data; {script}"));
+        it.snapshot().await;
+    }
+    let totals = it.capture(scripted(|_| Ok(())), &Meter::default()).await.unwrap();
+    assert_eq!(totals.files.to_string(), it.bed.sh("find data -type f | wc -l").trim());
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Stores what a tracker knows about a directory tree, in a file without a name.
 //!
 //! The file is a database with one transaction that never commits, so memory holds only its cache. Each change
-//! drops the trees of the directories above it.
+//! outdates the entries that lead to it, and drops the trees of their directories.
 
 use std::ops::Range;
 
@@ -27,6 +27,9 @@ const NAMES: TableDefinition<(u64, &[u8]), u64> = TableDefinition::new("names");
 const LINKS: TableDefinition<(u64, u64, &[u8]), ()> = TableDefinition::new("links");
 /// The stored tree of each unchanged directory, with the number and the size of the files below it.
 const TREES: TableDefinition<u64, ([u8; 32], u64, u64)> = TableDefinition::new("trees");
+/// The entries of each directory at its last tree, and the names for which these do not hold.
+const LISTINGS: TableDefinition<u64, &[u8]> = TableDefinition::new("listings");
+const UNLISTED: TableDefinition<(u64, &[u8]), ()> = TableDefinition::new("unlisted");
 
 /// An inode as it was last examined.
 #[derive(Clone)]
@@ -71,7 +74,7 @@ pub(super) struct FileIndex {
     pub(super) bytes: u64,
 }
 
-fn broken(error: impl ToString) -> Lapse {
+pub(super) fn broken(error: impl ToString) -> Lapse {
     TrackingObstacle::Call { action: "keep its list of the files", error: error.to_string() }.into()
 }
 
@@ -121,6 +124,7 @@ impl FileIndex {
         self.truncate(inode, 0)?;
         self.with(RECORDS, |table| table.remove(inode).map(drop))?;
         self.with(MAPS, |table| table.remove(inode).map(drop))?;
+        self.put_listing(inode, &[], &[])?;
         self.drop_tree(inode)?;
         Ok(children.into_iter().map(|(_, child)| child).collect())
     }
@@ -169,7 +173,7 @@ impl FileIndex {
     /// Returns the entries of a directory, in the order of their names.
     pub(super) fn children(&self, folder: u64) -> Tracked<Vec<(Vec<u8>, u64)>> {
         self.with(NAMES, |table| {
-            let rows = table.range((folder, &[][..])..(folder + 1, &[][..]))?;
+            let rows = table.range(names_in(folder))?;
             rows.map(|row| row.map(|(key, inode)| (key.value().1.to_vec(), inode.value()))).collect()
         })
     }
@@ -182,9 +186,13 @@ impl FileIndex {
         })
     }
 
+    pub(super) fn child(&self, folder: u64, name: &[u8]) -> Tracked<Option<u64>> {
+        self.with(NAMES, |table| Ok(table.get((folder, name))?.map(|inode| inode.value())))
+    }
+
     /// Gives a name to an inode or to none. Returns the inode that has lost it.
     pub(super) fn set_name(&mut self, folder: u64, name: &[u8], inode: Option<u64>) -> Tracked<Option<u64>> {
-        let old = self.with(NAMES, |table| Ok(table.get((folder, name))?.map(|old| old.value())))?;
+        let old = self.child(folder, name)?;
         if old == inode {
             return Ok(None);
         }
@@ -196,7 +204,26 @@ impl FileIndex {
             self.with(NAMES, |table| table.insert((folder, name), inode).map(drop))?;
             self.with(LINKS, |table| table.insert((inode, folder, name), ()).map(drop))?;
         }
-        self.drop_tree(folder).map(|()| old)
+        self.outdate(folder, name).map(|()| old)
+    }
+
+    /// Returns the listing of a directory, and in their order the names that must be looked up.
+    pub(super) fn listing(&self, folder: u64) -> Tracked<(Vec<u8>, Vec<Vec<u8>>)> {
+        let listing = self.with(LISTINGS, |table| Ok(table.get(folder)?.map(|row| row.value().to_vec())))?;
+        let unlisted = self.with(UNLISTED, |table| {
+            table.range(names_in(folder))?.map(|row| row.map(|(key, _)| key.value().1.to_vec())).collect()
+        })?;
+        Ok((listing.unwrap_or_default(), unlisted))
+    }
+
+    pub(super) fn put_listing(&mut self, folder: u64, listing: &[u8], unlisted: &[Vec<u8>]) -> Tracked<()> {
+        self.with(LISTINGS, |table| {
+            if listing.is_empty() { table.remove(folder) } else { table.insert(folder, listing) }.map(drop)
+        })?;
+        self.with(UNLISTED, |table| {
+            table.retain_in(names_in(folder), |_, ()| false)?;
+            unlisted.iter().try_for_each(|name| table.insert((folder, &name[..]), ()).map(drop))
+        })
     }
 
     pub(super) fn tree(&self, folder: u64) -> Tracked<Option<StoredTree>> {
@@ -222,6 +249,15 @@ impl FileIndex {
     }
 
     fn drop_trees_above(&mut self, inode: u64) -> Tracked<()> {
-        self.links(inode)?.into_iter().try_for_each(|(folder, _)| self.drop_tree(folder))
+        self.links(inode)?.into_iter().try_for_each(|(folder, name)| self.outdate(folder, &name))
     }
+
+    fn outdate(&mut self, folder: u64, name: &[u8]) -> Tracked<()> {
+        self.with(UNLISTED, |table| table.insert((folder, name), ()).map(drop))?;
+        self.drop_tree(folder)
+    }
+}
+
+fn names_in(folder: u64) -> Range<(u64, &'static [u8])> {
+    (folder, &[][..])..(folder + 1, &[][..])
 }

@@ -10,8 +10,8 @@
 //!
 //! # Invariants
 //! 1. Trees are built only from the index of a pause. If nothing has changed since, no program is paused again.
-//! 2. A piece stays in the backlog until its content is in the index. Each capture first asks its targets for all
-//!    pieces of the index, so a failed upload, a new target and damage only add to the backlog.
+//! 2. A piece stays in the backlog until its content is in the index. Each capture first makes sure that its targets
+//!    have all pieces of the index, so a failed upload, a new target and damage only add to the backlog.
 //! 3. Any doubt drops the tracker, and the next one reads everything ([`Doubt`]).
 //! 4. A tracker starts only on a known filesystem, and after a direct write has appeared at its block (`disk`).
 //! 5. `check` reads unmarked pieces after each snapshot: all of them in a day, and the changed files every hour.
@@ -28,6 +28,7 @@ mod extents;
 mod held;
 mod index;
 mod lapse;
+mod listing;
 mod marks;
 mod names;
 mod need;

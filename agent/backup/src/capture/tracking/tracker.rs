@@ -46,6 +46,8 @@ pub(in crate::capture) struct Tracker {
     pub(super) unlinked: RoaringTreemap,
     /// The pieces that stand for holes in the trees, by length.
     pub(super) zeros: BTreeMap<usize, ContentId>,
+    /// The packs of each target after the last snapshot. A target that has one of these sets has the whole index.
+    pub(super) saved_in: Vec<BTreeSet<ContentId>>,
     /// The entries for the skipped paths.
     pub(super) skipped: BTreeSet<EntryName>,
     pub(super) checks: CheckPlan,
@@ -77,6 +79,7 @@ impl Tracker {
             stale: BTreeMap::new(),
             unlinked: RoaringTreemap::new(),
             zeros: BTreeMap::new(),
+            saved_in: Vec::new(),
             skipped: BTreeSet::new(),
             checks: CheckPlan::new(),
         };

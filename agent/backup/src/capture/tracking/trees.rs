@@ -1,15 +1,58 @@
 //! Compares the index with the targets, and builds the trees of the changed directories from it.
 
-use super::index::{InodeRecord, StoredTree};
+use std::mem::take;
+
+use super::index::{InodeRecord, StoredTree, broken};
 use super::lapse::{Doubt, Tracked};
+use super::listing::{self, ListedEntry, ListingWriter};
 use super::pieces::Spool;
 use super::tracker::Tracker;
 use crate::capture::upload::{Uploader, too_deep};
 use crate::format::{BlobKind, ContentId, DEPTH_MAX, ROOT_NAME, TreeBuilder, TreeNode, TreeNodeKind};
 
+/// A file with more pieces stays out of the listings, which are in memory as a whole.
+const LISTED_PIECES_MAX: usize = 64;
+
+/// A directory on its way to its next tree and its next listing.
+struct FolderDraft {
+    tree: TreeBuilder,
+    listing: ListingWriter,
+    unlisted: Vec<Vec<u8>>,
+    files: u64,
+    bytes: u64,
+}
+
+impl FolderDraft {
+    fn count(&mut self, (files, bytes): (u64, u64)) {
+        (self.files, self.bytes) = (self.files + files, self.bytes + bytes);
+    }
+
+    fn add_listed(&mut self, entry: &ListedEntry) -> Tracked<()> {
+        self.count(entry.totals);
+        self.tree.add_json(&entry.json);
+        self.listing.add(entry).map_err(broken)
+    }
+
+    fn add_node(&mut self, node: TreeNode, totals: (u64, u64)) -> Tracked<()> {
+        if node.content.as_ref().is_none_or(|ids| ids.len() <= LISTED_PIECES_MAX) {
+            let json = serde_json::to_vec(&node).map_err(broken)?;
+            return self.add_listed(&ListedEntry { name: node.name, totals, json });
+        }
+        self.count(totals);
+        self.tree.add(&node);
+        self.unlisted.push(node.name);
+        Ok(())
+    }
+}
+
 impl Tracker {
     /// Marks all pieces and trees as stale that one of the targets lacks.
     pub(in crate::capture) fn note_missing(&mut self, uploader: &mut Uploader) -> Tracked<()> {
+        // A capture that fails may add pieces to the index that no target has.
+        let saved_in = take(&mut self.saved_in);
+        if uploader.packs().all(|packs| saved_in.iter().any(|saved| saved.is_subset(&packs))) {
+            return Ok(());
+        }
         self.index.each_piece((0, 0)..(u64::MAX, 0), |inode, number, id| {
             if !uploader.has_blob(BlobKind::Data, id) {
                 self.stale.entry(inode).or_default().insert(number);
@@ -35,6 +78,8 @@ impl Tracker {
         let (mut root, tree) = self.node(self.root_inode, 1, uploader)?;
         root.name = ROOT_NAME.into();
         uploader.set_root(&root, tree.0, tree.1)?;
+        uploader.flush()?;
+        self.saved_in = uploader.packs().collect();
         self.marks.note_snapshot();
         Ok(())
     }
@@ -60,14 +105,24 @@ impl Tracker {
         if let Some(tree) = self.index.tree(folder)? {
             return Ok(tree);
         }
-        let (mut builder, mut files, mut bytes) = (TreeBuilder::new(), 0, 0);
-        for (name, inode) in self.index.children(folder)? {
-            let (mut node, totals) = self.node(inode, depth + 1, uploader)?;
-            node.name = name;
-            builder.add(&node);
-            (files, bytes) = (files + totals.0, bytes + totals.1);
+        let (earlier, unlisted) = self.index.listing(folder)?;
+        let listing = ListingWriter::new().map_err(broken)?;
+        let mut draft = FolderDraft { tree: TreeBuilder::new(), listing, unlisted: Vec::new(), files: 0, bytes: 0 };
+        let mut entries = listing::entries(&earlier).map_err(broken)?.peekable();
+        for name in unlisted {
+            while let Some(entry) = entries.next_if(|next| next.as_ref().is_ok_and(|next| next.name <= name)) {
+                entry.map_err(broken).and_then(|it| if it.name == name { Ok(()) } else { draft.add_listed(&it) })?;
+            }
+            if let Some(inode) = self.index.child(folder, &name)? {
+                let (mut node, totals) = self.node(inode, depth + 1, uploader)?;
+                node.name = name;
+                draft.add_node(node, totals)?;
+            }
         }
-        let tree = StoredTree { id: uploader.store_tree(builder)?, files, bytes };
+        entries.try_for_each(|entry| draft.add_listed(&entry.map_err(broken)?))?;
+        let FolderDraft { tree, listing, unlisted, files, bytes } = draft;
+        let tree = StoredTree { id: uploader.store_tree(tree)?, files, bytes };
+        self.index.put_listing(folder, &listing.finish().map_err(broken)?, &unlisted)?;
         self.index.put_tree(folder, tree).map(|()| tree)
     }
 
