@@ -29,6 +29,7 @@ pub(super) const ROW: Row = Row {
         Line { title: "time between two snapshots of PostgreSQL", limit: "6 minutes" },
         Line { title: "time between two snapshots of the uploads", limit: "6 minutes" },
         Line { title: "bytes that a snapshot of PostgreSQL reads", limit: "3 times what it stores" },
+        Line { title: "bytes that a snapshot of the uploads reads", limit: "3 times what it stores" },
         Line { title: "room on the holder of PostgreSQL after a day in fast motion", limit: "3 times the volume" },
     ],
     measure,
@@ -94,8 +95,8 @@ fn measure(site: &Site) -> Result<Vec<Finding>> {
         postgres.push(seen[0]);
         uploads.push(seen[1]);
     }
-    let findings = [pause(&postgres), pause(&uploads), period(&postgres), period(&uploads), reads(&postgres)];
-    Ok(findings.into_iter().chain([room(site)?]).collect())
+    let findings = [pause, period, reads].into_iter().flat_map(|finding| [finding(&postgres), finding(&uploads)]);
+    Ok(findings.chain([room(site)?]).collect())
 }
 
 fn newest(site: &Site, volume: Volume) -> Result<Snapshot> {
