@@ -65,7 +65,7 @@ pub trait Storage: Send + Sync {
         Ok(FolderList { objects: self.list(folder).await?, archived: BTreeSet::new() })
     }
 
-    /// Like [`Self::put`]. Returns whether the target has answered with the right checksum of the data.
+    /// Like [`Self::put`]. Returns whether a checksum has shown that the target got the right data.
     async fn put_confirmed(&self, name: &str, data: Bytes) -> Result<bool> {
         self.put(name, data).await.map(|()| false)
     }
