@@ -29,7 +29,7 @@ pub(super) const ROW: Row = Row {
         Line { title: "time between two snapshots of PostgreSQL", limit: "6 minutes" },
         Line { title: "time between two snapshots of the uploads", limit: "6 minutes" },
         Line { title: "bytes that a snapshot of PostgreSQL reads", limit: "3 times what it stores" },
-        Line { title: "bytes that a snapshot of the uploads reads", limit: "3 times what it stores" },
+        Line { title: "bytes that a snapshot of the uploads reads from the disk", limit: "3 times what it stores" },
         Line { title: "room on the holder of PostgreSQL after a day in fast motion", limit: "3 times the volume" },
     ],
     measure,
@@ -79,8 +79,9 @@ struct Observation {
     arrival: Arrival,
     /// The longest wait of a client.
     pause: Duration,
-    /// The bytes that the daemon of the volume has read.
+    /// The bytes that the daemon of the volume has read, and those of them that came from its disk.
     read: u64,
+    disk_read: u64,
     /// The bytes of the new files on the holder.
     stored: u64,
 }
@@ -95,8 +96,9 @@ fn measure(site: &Site) -> Result<Vec<Finding>> {
         postgres.push(seen[0]);
         uploads.push(seen[1]);
     }
-    let findings = [pause, period, reads].into_iter().flat_map(|finding| [finding(&postgres), finding(&uploads)]);
-    Ok(findings.chain([room(site)?]).collect())
+    let times = [pause, period].into_iter().flat_map(|finding| [finding(&postgres), finding(&uploads)]);
+    // For small files, most other reads are those of the tracker's own list in the page cache, and of `/proc`.
+    Ok(times.chain([reads(&postgres, |it| it.read), reads(&uploads, |it| it.disk_read), room(site)?]).collect())
 }
 
 fn newest(site: &Site, volume: Volume) -> Result<Snapshot> {
@@ -115,9 +117,10 @@ fn observe(site: &Site, volume: Volume) -> Result<Observation> {
         has_ended.store(true, Ordering::Relaxed);
         (arrival, join(probe))
     });
-    let read = read_bytes(daemon)?.into_iter().zip(read_before).map(|(now, before)| now - before).max();
+    let read_after = read_bytes(daemon)?;
+    let [read, disk_read] = [0, 1].map(|kind| read_after[kind] - read_before[kind]);
     let stored = held_bytes(site, &last, begun)?;
-    let seen = Observation { arrival: arrival?, pause: pause?, read: read.unwrap_or_default(), stored };
+    let seen = Observation { arrival: arrival?, pause: pause?, read: read.max(disk_read), disk_read, stored };
     site.cluster.log(&format!("{} {}: {seen:?}", time_of_day(), volume.name()));
     Ok(seen)
 }
@@ -214,9 +217,9 @@ fn period(seen: &[Observation]) -> Finding {
     Finding { measured, holds: worst <= Arrival::Scheduled(PERIOD_MAX) }
 }
 
-fn reads(seen: &[Observation]) -> Finding {
+fn reads(seen: &[Observation], read: fn(&Observation) -> u64) -> Finding {
     let mean = |bytes: fn(&Observation) -> u64| seen.iter().map(bytes).sum::<u64>() / seen.len() as u64;
-    let (read, stored) = (mean(|it| it.read), mean(|it| it.stored));
+    let (read, stored) = (mean(read), mean(|it| it.stored));
     let measured = format!("{} times: {} MB for {} MB", ratio_text(read, stored), read / 1_000_000, stored / 1_000_000);
     Finding { measured, holds: read <= stored * READ_FACTOR_MAX }
 }
