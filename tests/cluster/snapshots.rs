@@ -280,6 +280,36 @@ fn mount_point_keeps_its_files_while_another_volume_of_its_task_is_restored() {
 }
 
 #[test]
+fn volume_that_binds_a_host_path_is_paused_and_restored() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single(&network);
+    let folder = machine.scratch("pg");
+    fs::create_dir(&folder).unwrap();
+    let script = "cd /d; cat rows >seen; echo new >rows; while :; do echo x >>a; echo x >>b; done";
+    let text = format!(
+        "services:\n  db: {{image: tools, command: [sh, -c, {script:?}], stop_grace_period: 1ms, volumes: ['data:/d'], \
+         deploy: {{update_config: {{monitor: 1ms}}}}}}\nvolumes: {{data: {{x-skep: {{backup: true}}, \
+         driver_opts: {{type: none, o: bind, device: {}}}}}}}\n",
+        folder.display()
+    );
+    fs::write(machine.scratch("compose.yaml"), text).unwrap();
+    skep(&machine, &format!("stack deploy -c {} shop", machine.scratch("compose.yaml").display())).ok();
+    wait_for_value("the first rows", true, || folder.join("b").exists());
+    fs::write(folder.join("rows"), "good").unwrap();
+    let source = folder.display().to_string();
+    let id = snapshot(&machine, &source);
+    skep(&machine, &format!("volume snapshot restore {source} {id} --as drill")).ok();
+    let [first, second] = ["a", "b"].map(|name| read(&machine, "drill", name).lines().count());
+    assert!((second..=second + 1).contains(&first), "{first} and {second}");
+    fs::write(folder.join("rows"), "bad").unwrap();
+    skep(&machine, &format!("volume snapshot restore {source} {id}")).ok();
+    wait_for_value("the rows at the start", "good", || fs::read_to_string(folder.join("seen")).unwrap_or_default());
+}
+
+#[test]
 fn snapshot_includes_a_volume_that_has_just_got_its_first_file() {
     if !can_run() {
         return;

@@ -10,9 +10,11 @@ use std::{fs, io};
 
 use skep_backup::{RepoError, RepoErrorKind};
 use skep_common::disk::sync_parent;
+use skep_engine::container::MountPoint;
 use skep_engine::volume::{Volumes, data_id};
-use skep_proto::model::data::is_path;
+use skep_proto::model::data::{VolumeStorage, is_path, volume_storage};
 use skep_proto::model::host_path::HostPathKind;
+use skep_proto::model::mount::clean_path;
 
 use super::install::CopyStage;
 use super::{RepoResult, local, refused};
@@ -33,6 +35,16 @@ fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> RepoError {
 /// Returns a path without symbolic links. A missing path stays as it is.
 pub(super) fn resolved(source: &str) -> PathBuf {
     fs::canonicalize(source).unwrap_or_else(|_| source.into())
+}
+
+/// Returns the path on the machine that a mount shows. For a volume with `o=bind`, that is its device.
+pub(super) fn behind(volumes: &Volumes, mount: &MountPoint) -> PathBuf {
+    let options = volumes.get(&mount.name).map(|volume| volume.options).unwrap_or_default();
+    let option = |key: &str| options.get(key).map_or("", String::as_str);
+    match volume_storage(option("type"), option("o"), option("device")) {
+        VolumeStorage::Path(device) => clean_path(device).into(),
+        VolumeStorage::Own | VolumeStorage::Shared => mount.source.clone(),
+    }
 }
 
 /// Returns the id that the node reports for a resolved path.

@@ -10,7 +10,7 @@ use skep_engine::container::{ContainerDetails, Containers, MountPoint};
 use skep_proto::pb;
 use skep_runtime::lifecycle::Hold;
 
-use super::{RepoResult, blocking, local};
+use super::{RepoResult, blocking, host_path, local};
 
 /// The ids of some containers, each with the time of its last start.
 type Starts = BTreeSet<(String, u64)>;
@@ -44,8 +44,10 @@ impl WriterPause {
     }
 
     fn writers(&self) -> Starts {
-        let writes =
-            |mount: &MountPoint| mount.is_writable && self.directories.iter().any(|it| mount.source.starts_with(it));
+        let writes = |mount: &MountPoint| {
+            let paths = [&mount.source, &host_path::behind(self.containers.volumes(), mount)];
+            mount.is_writable && self.directories.iter().any(|it| paths.iter().any(|path| path.starts_with(it)))
+        };
         let is_writer = |it: &ContainerDetails| it.started_ns > 0 && it.mounts.iter().any(writes);
         self.containers.list().into_iter().filter(is_writer).map(|it| (it.id, it.started_ns)).collect()
     }

@@ -10,7 +10,7 @@ use skep_proto::pb;
 
 use super::install::{Installation, RestoredCopy, install};
 use super::worker::TICK;
-use super::{BackupWorker, RepoResult, blocking, comparison, local, refused, snapshot};
+use super::{BackupWorker, RepoResult, blocking, comparison, host_path, local, refused, snapshot};
 
 /// How often a restore that may not fit measures the disk, which running tasks need too.
 const MEASURE_EVERY: Duration = Duration::from_millis(20);
@@ -28,7 +28,7 @@ fn check(containers: &Containers, copy: &RestoredCopy, allows_tasks: bool) -> Re
     let mut users = containers.list();
     if let Some(path) = copy.of_path() {
         path.check()?;
-        users.retain(|it| it.mounts.iter().any(|mount| mount.source.starts_with(copy.name())));
+        users.retain(|it| it.mounts.iter().any(|mount| host_path::behind(volumes, mount).starts_with(copy.name())));
     } else {
         volumes.check_replaceable(copy.name()).map_err(local)?;
         let ids = volumes.get(copy.name()).map(|volume| volume.users).unwrap_or_default();

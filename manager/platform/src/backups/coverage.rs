@@ -62,9 +62,9 @@ fn is_plain_volume(spec: &ServiceSpec, source: &str, path: &str) -> bool {
 }
 
 /// Returns whether a written mount is of a kind that gets snapshots.
-pub(super) fn is_coverable(spec: &ServiceSpec, source: &str, path: &str) -> bool {
+pub(super) fn is_coverable(state: &State, spec: &ServiceSpec, source: &str, path: &str) -> bool {
     if is_path(source) {
-        return host_paths::is_data(spec, source, path);
+        return host_paths::is_data(state, spec, source, path);
     }
     is_plain_volume(spec, source, path)
 }
@@ -77,7 +77,7 @@ fn has_had_files(state: &State, claim: &DataClaim) -> bool {
 /// Returns the copies that should have snapshots.
 pub(super) fn covered(state: &State) -> BTreeMap<DataId, CoveredCopy<'_>> {
     let mut all = BTreeMap::<DataId, CoveredCopy<'_>>::new();
-    for copy in written_copies(state).filter(|it| is_coverable(it.spec, &it.claim.source, &it.claim.target)) {
+    for copy in written_copies(state).filter(|it| is_coverable(state, it.spec, &it.claim.source, &it.claim.target)) {
         copy.add_to(&mut all);
     }
     for copy in state.services().filter(|it| !it.removing).flat_map(|it| read_copies(state, it)) {
@@ -395,11 +395,11 @@ enum Uncovered {
 
 impl Uncovered {
     fn of(state: &State, spec: &ServiceSpec, source: &str, path: &str) -> Option<Self> {
-        if is_path(source) && !host_paths::is_data(spec, source, path) {
+        if is_path(source) && !host_paths::is_data(state, spec, source, path) {
             return Some(if is_config_file(source, path) { Self::ConfigFile } else { Self::HostPath });
         }
         let is_shared = state.data_holders(source).any(|(_, kind)| kind == DataKind::Shared);
-        if is_shared || !is_coverable(spec, source, path) {
+        if is_shared || !is_coverable(state, spec, source, path) {
             return Some(Self::OtherStorage);
         }
         let policy = policy_at(spec, path);
@@ -469,7 +469,7 @@ fn uncovered(state: &State) -> Vec<&DataClaim> {
     let lacks = |claim: &&DataClaim| {
         let Some(Service { spec, .. }) = state.claimant(claim) else { return false };
         let needs_snapshots = claim.is_filled() && policy_at(spec, &claim.target).mode != CaptureMode::Off;
-        needs_snapshots && (claim.is_shared || !is_coverable(spec, &claim.source, &claim.target))
+        needs_snapshots && (claim.is_shared || !is_coverable(state, spec, &claim.source, &claim.target))
     };
     let is_data = |it: &&DataClaim| !is_config_file(&it.source, &it.target) && !host_paths::is_of_machine(&it.source);
     let mut claims = Vec::from_iter(state.claims().iter().map(|it| &**it).filter(is_data).filter(lacks));

@@ -11,12 +11,13 @@ use skep_proto::model::mount::clean_path;
 use skep_proto::model::{MountKind, NodeId, ServiceSpec};
 
 use super::config_files::is_config_file;
+use skep_manager_state::feature;
 use skep_manager_state::store::{DataClaim, State};
 use skep_manager_swarm::data::overlap::holds_state;
 
-/// Returns whether the bind mount at `target` gets snapshots. A single replica has them for the folder of an
+/// Returns whether the host path at `target` gets snapshots. A single replica has them for the folder of an
 /// application. Any service has them for a relative path, at the directory of a database, and with settings.
-pub(super) fn is_data(spec: &ServiceSpec, source: &str, target: &str) -> bool {
+pub(super) fn is_data(state: &State, spec: &ServiceSpec, source: &str, target: &str) -> bool {
     let mount = spec.task.container.mounts.iter().find(|it| it.target == target);
     let mut relative = spec.settings().project_data_paths();
     let is_meant = relative.any(|it| clean_path(it) == clean_path(target))
@@ -28,7 +29,9 @@ pub(super) fn is_data(spec: &ServiceSpec, source: &str, target: &str) -> bool {
         HostPathKind::Scratch | HostPathKind::Mixed => is_meant,
         HostPathKind::Application => is_meant || (spec.mode.is_single() && !is_config_file(source, target)),
     };
-    has_data && mount.is_some_and(|it| matches!(it.kind, MountKind::Bind(_)) && !it.read_only)
+    // An older node does not pause the tasks that reach a path through a volume with `o=bind`.
+    let can_pause = |kind: &MountKind| matches!(kind, MountKind::Bind(_)) || state.feature_level() >= feature::NEWEST;
+    has_data && mount.is_some_and(|it| can_pause(&it.kind) && !it.read_only)
 }
 
 /// Returns whether a source is a host path that no user expects in a backup. Monitoring tools mount such paths.

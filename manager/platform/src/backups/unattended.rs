@@ -259,7 +259,7 @@ impl RecoveryOutlook {
     pub(crate) fn of(state: &State, id: ServiceId, spec: &ServiceSpec) -> Option<Self> {
         let mut written = Vec::from_iter(DataView::of_spec(state, id, spec).written_targets());
         written.retain(|(_, path)| policy_at(spec, path).mode != CaptureMode::Off);
-        if let Some((mount, _)) = written.iter().find(|(mount, path)| !is_coverable(spec, &mount.source, path)) {
+        if let Some((mount, _)) = written.iter().find(|(mount, path)| !is_coverable(state, spec, &mount.source, path)) {
             return Some(Self::Unsaved(source_text(&mount.source)));
         }
         if !spec.task.is_single_writer() {
