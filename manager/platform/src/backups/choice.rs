@@ -6,7 +6,7 @@ use skep_proto::pb;
 
 use super::coverage::{covered, groups};
 use super::restored::utc_time;
-use super::{SnapshotError, lost_copies};
+use super::{SnapshotError, holders, lost_copies};
 use skep_manager_state::store::State;
 
 /// Maximum number of copies that a message names.
@@ -137,7 +137,8 @@ pub(super) fn snapshot<'s>(
     let is_complete = |it: &'s pb::VolumeSnapshot| !is_whole || moment(found, it).is_some();
     let Some(best) = all.iter().copied().max_by_key(|it| (is_complete(it), it.order(), it.created_at)) else {
         let oldest = listed.iter().map(|it| it.created_at).min();
-        return Err(match (found.errors.first(), oldest) {
+        let absent = holders::absent_history(state, names).next().map(|(_, text)| text);
+        return Err(match (found.errors.first().or(absent.as_ref()), oldest) {
             (Some(error), _) => SnapshotError::Refused(text(error)),
             _ if !is_default => {
                 SnapshotError::Missing(text(&format!("none has the id {id}; see `skep volume snapshot ls {volume}`")))

@@ -221,6 +221,18 @@ pub fn former_holders(current: &[u8], former: &[Vec<u8>], next: &[u8]) -> Vec<Ve
     all.filter(|id| !id.is_empty() && *id != next).take(FORMER_MAX).map(<[u8]>::to_vec).collect()
 }
 
+/// Returns the former holders that have not passed on the older snapshots of some records, each with a sentence.
+pub(super) fn absent_history<'a>(state: &'a State, names: &'a [String]) -> impl Iterator<Item = (&'a Node, String)> {
+    names.iter().filter_map(|name| state.volume_backup(name)).flat_map(move |record| {
+        let former = record.repositories.iter().flat_map(|it| &it.former_holders);
+        former.filter_map(move |id| node_of(state, id)).map(|node| {
+            let (volume, host) = (&record.volume, &node.description.hostname);
+            let cure = if node.has_contact() { "is sending them; try again later" } else { "is down; start it" };
+            (node, format!("the older snapshots of volume {volume} are on node {host}, which {cure}"))
+        })
+    })
+}
+
 /// Returns the node that must not keep the copy of the managers' state: their only one.
 fn state_node(state: &State) -> NodeId {
     let mut managers = state.managers();

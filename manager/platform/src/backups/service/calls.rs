@@ -329,6 +329,11 @@ impl Backups for BackupService {
         let names = self.names(&call, &selector)?;
         let mut found = self.read(&names, &selector.target).await?;
         found.snapshots.retain(|it| it.id.starts_with(&selector.snapshot));
+        let state = self.store.read();
+        if state.backup_targets().any(|it| it.is_nodes() && selector.allows_target(&it.name)) {
+            let lasting = holders::absent_history(&state, &names).filter(|(node, _)| !node.has_contact());
+            found.errors.extend(lasting.map(|(_, text)| text));
+        }
         Ok(Response::new(found))
     }
 

@@ -3,7 +3,7 @@
 use skep_manager_swarm::data::explain::old_copy_cure;
 use skep_manager_swarm::requests::FreeDisks;
 use skep_proto::model::backup::NODES;
-use skep_proto::model::{Availability, DataKind};
+use skep_proto::model::{Availability, DataKind, NodeState};
 use skep_proto::pb::{HolderRight, TrimRule};
 
 use super::automatic::unattended_on;
@@ -60,6 +60,22 @@ fn budget_applies_only_without_a_written_keep() {
         work(&mut world, "");
         world.wait(HOUR);
         assert_eq!(lead(&mut world)[0].volumes[0].repositories[0].trim(), expected, "{policy}");
+    }
+}
+
+#[test]
+fn missing_snapshot_names_the_former_holder_that_may_have_it() {
+    let mut world = unattended_on(3, "");
+    work(&mut world, "");
+    edit_statuses(&mut world, |status| status.former_holders = vec![node_id(2).to_bytes()]);
+    let selector = pb::SnapshotSelector { volume: "db".into(), snapshot: "2f271c14".into(), ..Default::default() };
+    for (node_state, cure) in
+        [(NodeState::Ready, "is sending them; try again later"), (NodeState::Down, "is down; start it")]
+    {
+        world.set_node_state(2, node_state);
+        let (names, found) = ([NAMES[0].to_owned()], pb::VolumeSnapshots::default());
+        let refusal = crate::backups::choice::snapshot(&world.state, &selector, &names, &found, true).unwrap_err();
+        assert!(refusal.to_string().ends_with(&format!("are on node n2, which {cure}")), "{refusal}");
     }
 }
 
