@@ -1,7 +1,7 @@
 //! Refuses a restore that would bring nothing back, if no user has chosen its snapshot.
 //!
 //! A snapshot follows a mistake within minutes, so the newest one often has the mistake too. The leader sees whether
-//! it is empty. Only the node can compare it with the present files.
+//! it has lost its files. Only the node can compare it with the present files.
 
 use skep_common::terminal::quote;
 use skep_proto::pb;
@@ -9,11 +9,16 @@ use skep_proto::pb;
 use super::choice::{moment, short_id};
 use super::restore::RestoreDraft;
 use super::restored::{snapshots_of_job, utc_time};
-use super::{SnapshotError, safety};
+use super::{SnapshotError, holders, safety};
 use skep_manager_state::feature;
 
 /// Maximum number of earlier snapshots that a refusal names.
 const LISTED_MAX: usize = 5;
+
+/// A program may go on to write its log after a deletion. So a snapshot also counts as emptied if one of the week
+/// before it has this many times its files or its bytes.
+const EMPTIED_FACTOR: u64 = 10;
+const WEEK_MS: u64 = 7 * 24 * 3_600_000;
 
 impl RestoreDraft<'_> {
     /// Returns a job that its node checks, or the refusal of an empty snapshot.
@@ -30,13 +35,26 @@ impl RestoreDraft<'_> {
             let id = short_id(&newest.id);
             format!("its newest snapshot {id} {fault}, so nothing was changed; {}", self.choices(volume, newest))
         };
-        if newest.files == 0 {
-            return Err(SnapshotError::Refused(format!("restore volume {volume}: {}", refusal("has no files"))));
+        if self.is_emptied(newest) {
+            let fault = if newest.files == 0 { "has no files" } else { "has lost nearly all files" };
+            return Err(SnapshotError::Refused(format!("restore volume {volume}: {}", refusal(fault))));
         }
         if self.state.feature_level() >= feature::NEWEST {
             job.error_if_unchanged = Some(refusal("equals the present files"));
         }
         Ok(job)
+    }
+
+    fn is_emptied(&self, snapshot: &pb::VolumeSnapshot) -> bool {
+        let is_recent = |it: &&pb::VolumeSnapshot| {
+            it.backup == snapshot.backup
+                && it.order() < snapshot.order()
+                && snapshot.created_at.saturating_sub(it.created_at) < WEEK_MS
+        };
+        let dwarfs = |it: &pb::VolumeSnapshot| {
+            it.files / EMPTIED_FACTOR > snapshot.files || it.size_bytes / EMPTIED_FACTOR > snapshot.size_bytes
+        };
+        snapshot.files == 0 || self.found.snapshots.iter().filter(is_recent).any(dwarfs)
     }
 
     /// Returns whether each volume of a job replaces the very copy that its snapshot is of. Otherwise, the job brings
@@ -60,7 +78,7 @@ impl RestoreDraft<'_> {
         for snapshot in earlier.into_iter().rev() {
             let differs =
                 next.added_bytes > 0 || (next.files, next.size_bytes) != (snapshot.files, snapshot.size_bytes);
-            let is_usable = snapshot.files > 0 && moment(self.found, snapshot).is_some();
+            let is_usable = !self.is_emptied(snapshot) && moment(self.found, snapshot).is_some();
             if differs && is_usable && texts.len() < LISTED_MAX {
                 let (id, time) = (short_id(&snapshot.id), utc_time(snapshot.created_at));
                 let unit = if snapshot.files == 1 { "file" } else { "files" };
@@ -72,7 +90,9 @@ impl RestoreDraft<'_> {
         let choice = format!("run `skep volume snapshot restore {volume} ID` with");
         let all = format!("`skep volume snapshot ls {volume}`");
         if texts.is_empty() {
-            return format!("no earlier one has other files; to restore one anyway, {choice} an id from {all}");
+            let absent = holders::absent_history(self.state, std::slice::from_ref(&newest.backup)).next();
+            let reason = absent.map_or_else(|| "no earlier one has other files".to_owned(), |(_, text)| text);
+            return format!("{reason}; to restore one anyway, {choice} an id from {all}");
         }
         format!("{choice} one of these: {}; {all} has all", texts.join(", "))
     }

@@ -34,6 +34,12 @@ fn refusal_lists_each_earlier_state_with_files_once() {
              (1 file); `skep volume snapshot ls db` has all",
         ),
         (
+            &[(30, 9), (1, 9), (2, 9)],
+            "restore volume db: its newest snapshot s3 has lost nearly all files, so nothing was changed; run `skep \
+             volume snapshot restore db ID` with one of these: s1 of 1970-01-01 00:01:00 UTC (30 files); `skep volume \
+             snapshot ls db` has all",
+        ),
+        (
             &[(2, 9), (2, 9), (2, 0)],
             "its newest snapshot s3 equals the present files, so nothing was changed; run `skep volume snapshot \
              restore db ID` with one of these: s1 of 1970-01-01 00:01:00 UTC (2 files); `skep volume snapshot ls db` \
