@@ -127,7 +127,7 @@ fn removal_without_a_snapshot_asks_a_terminal_and_needs_force_in_a_script() {
 
     let removal = skep(&machine, "stack rm --volumes shop");
     assert_eq!(removal.code, 1, "{removal:?}");
-    assert_eq!(machine.column(&["volume", "ls"], "{{.Name}}"), ["shop_data"], "{removal:?}");
+    assert_eq!(machine.column(&["volume", "ls"], "{{.Name}}"), ["shop_cache", "shop_data", "shop_wal"], "{removal:?}");
     for line in ["volume rm shop_data", "volume rm --node self shop_data"] {
         assert_has(&skep(&machine, line).refused(1), "or add --force to delete the data without a snapshot");
     }

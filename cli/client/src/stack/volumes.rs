@@ -34,6 +34,13 @@ async fn list(daemon: &Daemon, stack: &str) -> anyhow::Result<pb::StackVolumes> 
     Ok(reply?.into_inner())
 }
 
+/// Returns the records of the backups, or none if the caller cannot read them.
+async fn records(daemon: &Daemon) -> Vec<pb::VolumeBackup> {
+    let mut client = daemon.backups().max_decoding_message_size(usize::MAX);
+    let reply = client.list_volume_backups(pb::ListVolumeBackupsRequest {}).await;
+    reply.map(|it| it.into_inner().volumes).unwrap_or_default()
+}
+
 /// Removes the volumes of a removed stack on all nodes, and prints each. Fails if one may be left.
 pub(super) async fn remove(
     daemon: &Daemon,
@@ -41,14 +48,26 @@ pub(super) async fn remove(
     external: &BTreeSet<String>,
     force: bool,
 ) -> anyhow::Result<()> {
-    let (pb::StackVolumes { volumes, unasked }, mut errors) = (list(daemon, stack).await?, Vec::new());
+    let (pb::StackVolumes { mut volumes, unasked }, mut errors) = (list(daemon, stack).await?, Vec::new());
     if volumes.is_empty() && unasked.is_empty() {
         return print_to_stderr(&format!("No volumes found in stack: {stack}"));
     }
     let advice = format!("run `skep stack rm --volumes --force {stack}`");
     let forcing = Forcing { is_given: force, advice: &advice };
     let mut saved = BTreeSet::new();
-    for pb::ClusterVolume { name, node, node_name, state, .. } in volumes {
+    let records = records(daemon).await;
+    let is_unsaved = |it: &pb::ClusterVolume| {
+        let mut own = records.iter().filter(|record| record.volume == it.name && record.node == it.node);
+        !own.any(|record| !record.repositories.is_empty())
+    };
+    // Old and replaced copies get no snapshots. They may be the only other ones of a volume whose snapshot fails.
+    volumes.sort_by_cached_key(is_unsaved);
+    let mut is_held_back = false;
+    for volume in volumes {
+        let (is_unsaved, pb::ClusterVolume { name, node, node_name, state, .. }) = (is_unsaved(&volume), volume);
+        if is_unsaved && is_held_back {
+            break;
+        }
         if external.contains(&name) {
             print_to_stderr(&format!("NOTICE: volume {name} stays on {node_name}, because it is external"))?;
             continue;
@@ -66,7 +85,10 @@ pub(super) async fn remove(
                 saved.extend(volumes.into_iter().map(|volume| (request.node.clone(), volume)));
                 print(&format!("Removed {copy}volume {name} on {node_name}\n"))?;
             }
-            Err(error) => errors.push(error),
+            Err(error) => {
+                is_held_back |= !is_unsaved && !force;
+                errors.push(error);
+            }
         }
     }
     for pb::UnaskedNode { node_name, reason, mut volumes } in unasked {
@@ -81,9 +103,8 @@ pub(super) async fn remove(
 
 /// Says when the automatic target drops the snapshots of a removed stack, if it has any.
 pub(super) async fn name_expiry(daemon: &Daemon, stack: &str) -> anyhow::Result<()> {
-    let mut client = daemon.backups().max_decoding_message_size(usize::MAX);
-    let Ok(reply) = client.list_volume_backups(pb::ListVolumeBackupsRequest {}).await else { return Ok(()) };
-    let statuses = reply.get_ref().volumes.iter().filter(|it| it.stack == stack).filter_map(|it| it.status(NODES));
+    let records = records(daemon).await;
+    let statuses = records.iter().filter(|it| it.stack == stack).filter_map(|it| it.status(NODES));
     let held = statuses.filter(|it| !it.holder.is_empty() && (it.has_snapshot() || it.is_beside_data));
     let Some(days) = held.map(|it| REMOVED_KEPT_DAYS.saturating_sub(it.removed_days)).min() else { return Ok(()) };
     print_to_stderr(&format!(
