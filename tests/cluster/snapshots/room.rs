@@ -55,6 +55,31 @@ fn small_holder_frees_room_for_new_snapshots_and_keeps_that_of_a_user() {
 }
 
 #[test]
+fn requested_snapshot_goes_to_another_node_if_its_holder_is_full() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let manager = network.machine();
+    manager.init();
+    manager.import_busybox("tools");
+    let small = network.machine_with(|it| it.disk = Some(Disk::small(&it.data_dir(), 48)));
+    small.join(&manager);
+    deploy(&manager, "node.role==manager", "@yearly");
+    wait_for_start(&manager, "new");
+    // The first scheduled snapshot may be queued behind the first one.
+    snapshot(&manager, "shop_data");
+    snapshot(&manager, "shop_data");
+    let large = network.machine();
+    large.join(&manager);
+    let script = format!("head -c 50M /dev/urandom >{}", file(&manager, "shop_data", "table").display());
+    assert!(manager.run(&["sh", "-c", &script]).status.success());
+    let created = skep(&manager, "volume snapshot create shop_data");
+    assert_has(&created.err, "is full; trying again");
+    assert_has(&created.ok(), "in nodes has 52.4MB");
+}
+
+#[test]
 fn volume_that_is_lost_on_its_holder_is_not_saved_and_returns_with_its_old_copy() {
     if !can_run() {
         return;

@@ -27,6 +27,29 @@ pub(super) async fn wait(
     limited(work, flags).await
 }
 
+/// Takes snapshots, and waits for them. If the node for their copies is full, they get a second try, for which the
+/// leader chooses another node or makes room.
+pub(super) async fn create(daemon: &Daemon, selector: pb::SnapshotSelector, flags: &WaitFlags) -> anyhow::Result<()> {
+    let start = async || daemon.backups().create_snapshots(selector.clone()).await;
+    if flags.detach {
+        return wait(daemon, start(), flags).await;
+    }
+    let work = async {
+        let mut jobs = start().await?.into_inner().jobs;
+        let shown = Vec::from_iter(jobs.iter().flat_map(|job| job.notices.clone()));
+        show_notices(shown.iter())?;
+        poll(daemon, &mut jobs, flags.quiet, pb::BackupJob::has_ended).await?;
+        let mut places = jobs.iter().flat_map(|job| &job.volumes).flat_map(|it| &it.repositories);
+        if places.any(|it| it.failure() == pb::BackupFailure::HolderFull) {
+            print_to_stderr("NOTICE: the node that keeps the snapshots is full; trying again")?;
+            jobs = start().await?.into_inner().jobs;
+        }
+        show_notices(jobs.iter().flat_map(|job| &job.notices).filter(|notice| !shown.contains(notice)))?;
+        finish(daemon, jobs, flags.quiet).await
+    };
+    limited(work, flags).await
+}
+
 /// Like [`wait`], for jobs whose first notices the user has seen.
 ///
 /// # Errors

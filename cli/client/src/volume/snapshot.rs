@@ -7,9 +7,11 @@ use anyhow::{Context, bail};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use skep_proto::model::Moment;
+use skep_proto::model::data::is_path;
+use skep_proto::model::mount::clean_path;
 use skep_proto::pb;
 
-use super::backup_jobs::wait;
+use super::backup_jobs::{create, wait};
 use super::snapshot_list;
 use crate::backup::AtomicFile;
 use crate::connect::{Daemon, resolve_self};
@@ -135,6 +137,7 @@ pub(crate) struct SnapshotFlags {
 impl SnapshotPlaceFlags {
     fn selector(self, volume: Option<String>, id: Option<String>) -> pb::SnapshotSelector {
         let [volume, node, target, snapshot] = [volume, self.from, self.target, id].map(Option::unwrap_or_default);
+        let volume = if is_path(&volume) { clean_path(&volume) } else { volume };
         pb::SnapshotSelector { volume, node, target, snapshot, ..Default::default() }
     }
 }
@@ -152,7 +155,7 @@ pub(super) async fn run(daemon: &Daemon, command: SnapshotCommand) -> anyhow::Re
             wait(daemon, client.check_snapshots(place.selector(volume, None)), &flags).await?;
         }
         SnapshotCommand::Create(SnapshotJobFlags { volume, place, wait: flags }) => {
-            wait(daemon, client.create_snapshots(place.selector(volume, None)), &flags).await?;
+            create(daemon, place.selector(volume, None), &flags).await?;
         }
         SnapshotCommand::Export { snapshot: SnapshotFlags { volume, id, place }, output, paths } => {
             let path = output.as_deref().filter(|path| *path != Path::new("-"));
