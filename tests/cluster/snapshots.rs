@@ -301,11 +301,13 @@ fn volume_that_binds_a_host_path_is_paused_and_restored() {
     fs::write(folder.join("rows"), "good").unwrap();
     let source = folder.display().to_string();
     let id = snapshot(&machine, &source);
+    let listed = machine.column(&["volume", "ls", "--cluster", "-f", "state=path"], "{{.Name}} {{.Pace}}");
+    assert_has(&listed.concat(), &format!("{source} every"));
     skep(&machine, &format!("volume snapshot restore {source} {id} --as drill")).ok();
     let [first, second] = ["a", "b"].map(|name| read(&machine, "drill", name).lines().count());
     assert!((second..=second + 1).contains(&first), "{first} and {second}");
     fs::write(folder.join("rows"), "bad").unwrap();
-    skep(&machine, &format!("volume snapshot restore {source} {id}")).ok();
+    skep(&machine, &format!("volume snapshot restore {source}/ {id}")).ok();
     wait_for_value("the rows at the start", "good", || fs::read_to_string(folder.join("seen")).unwrap_or_default());
 }
 

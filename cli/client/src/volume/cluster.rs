@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
+use skep_proto::model::data::is_path;
 use skep_proto::pb;
 use tonic::Code;
 
@@ -17,6 +18,8 @@ use crate::format::units::decimal_size;
 use crate::json::id_text;
 use crate::list::ListFlags;
 use crate::output::print;
+
+const PATH_STATE: &str = "path";
 
 /// The last two columns are shown only in a swarm with backups.
 static COLUMNS: [Column; 7] = [
@@ -41,26 +44,29 @@ pub(super) async fn has_volumes(host: &str) -> bool {
     matches!(tokio::time::timeout(std::time::Duration::from_secs(2), ask).await, Ok(Ok(true)))
 }
 
-/// Prints one row for each copy of each named volume.
+/// Prints one row for each copy of each named volume, and for each host path that gets snapshots.
 ///
 /// # Errors
 /// If a filter is invalid, or if this node is not a manager.
 pub(super) async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<()> {
     let mut filters = flags.filters(&["name", "node", "state"])?;
-    filters.expect_words("state", &["current", "moving", "old", "replaced", "shared"])?;
+    filters.expect_words("state", &["current", "moving", "old", PATH_STATE, "replaced", "shared"])?;
     let request = pb::ListClusterVolumesRequest { with_usage: !flags.is_quiet() };
     let mut client = daemon.volumes().max_decoding_message_size(usize::MAX);
-    let volumes = client.list_cluster_volumes(request).await?.into_inner().volumes;
-    let wanted = volumes.iter().filter(|volume| {
-        filters.is_match("name", &volume.name)
-            && filters.is_exact("state", &volume.state)
-            && (filters.is_exact("node", &volume.node_name) || filters.is_exact("node", &id_text(&volume.node)))
-    });
+    let mut volumes = client.list_cluster_volumes(request).await?.into_inner().volumes;
     let backups = match daemon.backups().list_volume_backups(pb::ListVolumeBackupsRequest {}).await {
         // The API socket of a task does not offer the call.
         Err(status) if status.code() == Code::PermissionDenied => Vec::new(),
         reply => reply?.into_inner().volumes,
     };
+    // Scripts give the quiet list to commands for volumes.
+    volumes
+        .extend(backups.iter().filter(|it| !flags.is_quiet() && is_path(&it.volume) && it.is_protected()).map(of_path));
+    let wanted = volumes.iter().filter(|volume| {
+        filters.is_match("name", &volume.name)
+            && filters.is_exact("state", &volume.state)
+            && (filters.is_exact("node", &volume.node_name) || filters.is_exact("node", &id_text(&volume.node)))
+    });
     let is_present = |it: &pb::VolumeBackup| !it.is_replaced || it.lost_copy.is_some();
     let mut backups: Vec<_> = backups.iter().filter(|it| !it.repositories.is_empty() && is_present(it)).collect();
     backups.sort_by_key(|it| (it.is_protected(), it.saved_at()));
@@ -96,6 +102,18 @@ pub(super) async fn restore(daemon: &Daemon, node: Option<&str>, volume: String)
     let request = pb::RestoreClusterVolumeRequest { volume: volume.clone(), node };
     daemon.volumes().restore_cluster_volume(request).await?;
     print(&format!("{volume}\n"))
+}
+
+/// Describes a host path, with the size of its last snapshot.
+fn of_path(backup: &pb::VolumeBackup) -> pb::ClusterVolume {
+    pb::ClusterVolume {
+        name: backup.volume.clone(),
+        node: backup.node.clone(),
+        node_name: backup.node_name.clone(),
+        state: PATH_STATE.to_owned(),
+        size_bytes: backup.repositories.iter().max_by_key(|it| it.saved_at).map(|it| it.size_bytes),
+        ..Default::default()
+    }
 }
 
 fn last_snapshot(backup: &pb::VolumeBackup) -> String {
