@@ -9,7 +9,7 @@ use std::{fs, io};
 
 use rustix::fs::XattrFlags;
 use skep_engine::container::{BindSource, Containers};
-use skep_engine::volume::{MountEntry, PLACEHOLDER, Volume, Volumes, data_id, mount_entries};
+use skep_engine::volume::{MountEntry, PLACEHOLDER, Volume, Volumes, data_id, is_fill_rest, mount_entries};
 use skep_proto::model::DataKind;
 use skep_proto::model::data::{
     VolumeStorage, is_path, is_shared_filesystem, is_system_path, is_temporary, volume_storage,
@@ -216,7 +216,7 @@ fn content(dir: &Path) -> io::Result<DataContent> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let is_channel = entry.file_type().is_ok_and(|kind| kind.is_socket() || kind.is_fifo());
-        if !is_channel && entry.file_name() != "lost+found" {
+        if !is_channel && entry.file_name() != "lost+found" && !is_fill_rest(&entry.file_name()) {
             return Ok(DataContent::Filled);
         }
     }
@@ -306,7 +306,9 @@ mod tests {
     fn only_files_and_directories_count_as_content() {
         let root = tempfile::tempdir().unwrap();
         let at = |name: &str| root.path().join(name);
-        ["new/lost+found", "filled/base"].into_iter().for_each(|name| fs::create_dir_all(at(name)).unwrap());
+        ["new/lost+found", "new/.skep-incomplete-1", "filled/base"]
+            .into_iter()
+            .for_each(|name| fs::create_dir_all(at(name)).unwrap());
         fs::write(at("file"), "").unwrap();
         let _socket = UnixListener::bind(at("new/socket")).unwrap();
         let table = [

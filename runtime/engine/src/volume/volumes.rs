@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use self::bindings::{BindingsFile, Removal};
 pub use self::bindings::{BoundCopy, DataBindings};
+pub use self::fill::is_fill_rest;
 pub use self::identity::VolumeIdentity;
 use super::directories::{VolumesDir, file_error};
 use super::fingerprint::Fingerprints;

@@ -14,6 +14,7 @@
 //! So a second copy is either discarded, or its node sees the files of the first one. The nodes whose
 //! copies have lost help with the move, so each container starts with all files.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
@@ -44,6 +45,12 @@ const COPIES_MAX: usize = 8;
 /// Maximum number of attempts to delete a discarded copy, in which other nodes may still write or
 /// delete. After that, the next mount deletes the rest.
 const REMOVALS_MAX: usize = 100;
+
+/// Returns whether an entry of a volume is an unfinished or discarded copy of the image's files, and so no data.
+#[must_use]
+pub fn is_fill_rest(name: &OsStr) -> bool {
+    [INCOMPLETE, DISCARDED].iter().any(|prefix| name.as_encoded_bytes().starts_with(prefix.as_bytes()))
+}
 
 /// The entries of a directory that is being filled.
 #[derive(Default)]
