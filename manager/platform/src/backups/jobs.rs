@@ -69,8 +69,11 @@ fn is_expired(state: &State, job: &pb::BackupJob, now: Moment) -> bool {
 /// Returns whether a scheduled job goes without a result. `wanted` has the repositories of the urgent jobs.
 fn gives_way(state: &State, job: &pb::BackupJob, wanted: &BTreeSet<&String>) -> bool {
     let is_from_before_restore = job.epoch != state.epoch_of_claims();
+    // The old copy of a moved volume must not keep the new one waiting.
+    let has_moved = |name: &String| state.volume_backup(name).is_some_and(|record| record.node != job.node);
     job.is_scheduled
         && (is_from_before_restore
+            || (job.kind() == Kind::Snapshot && job.volumes.iter().all(|it| has_moved(&it.backup)))
             || removed_stacks::is_revoked(state, job)
             || backups(job).any(|name| wanted.contains(name)))
 }

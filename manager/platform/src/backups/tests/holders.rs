@@ -137,6 +137,14 @@ fn volume_on_its_holder_is_not_saved_until_the_snapshot_that_follows_at_once() {
 }
 
 #[test]
+fn snapshot_of_a_moved_volume_does_not_wait_for_that_of_its_old_copy() {
+    let mut world = unattended_on(3, "");
+    assert_eq!(lead(&mut world)[0].node_id(), node_id(1));
+    move_database(&mut world, 2);
+    assert_eq!(Vec::from_iter(lead(&mut world).iter().map(pb::BackupJob::node_id)), [node_id(2)]);
+}
+
+#[test]
 fn old_copy_is_named_until_a_snapshot_has_left_the_new_node() {
     for (target, is_saved, expected) in [(3, false, true), (2, false, true), (3, true, false)] {
         let mut world = unattended_on(3, "");
