@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use skep_proto::pb;
+use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
 
 use super::coverage::{covered, groups};
 use super::restored::utc_time;
@@ -176,6 +176,17 @@ fn is_current(state: &State, name: &str) -> bool {
     state.volume_backup(name).is_some_and(|record| !record.is_replaced)
 }
 
+/// Returns whether a restore has taken a volume back to a time before this snapshot. The restored files may need
+/// minutes for their own snapshot, and a recovery must not undo the restore meanwhile.
+fn is_undone(state: &State, snapshot: &pb::VolumeSnapshot) -> bool {
+    let data_id = state.volume_backup(&snapshot.backup).map(|record| record.data_id);
+    let restores = state.backup_jobs().filter(|it| it.kind() == Kind::Restore && it.phase() == Phase::Done);
+    restores.filter(|job| snapshot.order() < (job.epoch, job.version)).flat_map(|job| &job.volumes).any(|volume| {
+        let is_later = volume.repositories.first().is_some_and(|place| place.saved_at < snapshot.created_at);
+        is_later && volume.backup == snapshot.backup && Some(volume.data_id) == data_id
+    })
+}
+
 /// Returns the listed snapshots that a selector can mean.
 fn candidates<'s>(
     state: &State,
@@ -195,7 +206,7 @@ fn candidates<'s>(
         all.retain(|it| is_current(state, &it.backup) || was_in_use(it));
     }
     // The snapshot before a restore has the data that a user has given up.
-    let is_given_up = |it: &&pb::VolumeSnapshot| it.cause() == pb::SnapshotCause::Restore;
+    let is_given_up = |it: &&pb::VolumeSnapshot| it.cause() == pb::SnapshotCause::Restore || is_undone(state, it);
     if !has_time && !all.iter().all(is_given_up) {
         all.retain(|it| !is_given_up(it));
     }

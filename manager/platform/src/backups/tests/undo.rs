@@ -179,6 +179,21 @@ fn restore_without_an_id_skips_the_data_that_an_earlier_one_has_replaced() {
     assert_eq!(job.volumes[0].repositories[0].snapshot, "01");
 }
 
+#[test]
+fn restored_snapshot_counts_as_the_newest_until_its_files_have_their_own() {
+    let mut world = database("");
+    lead(&mut world);
+    let in_time = |all: &mut [pb::VolumeSnapshot]| all.iter_mut().for_each(|it| it.created_at = it.counter);
+    let mut job = restore_with(&mut world, &[(0, 1), (1, 1)], in_time).unwrap().in_phase(Phase::Done);
+    (1..).zip(&mut job.volumes).for_each(|(id, volume)| volume.data_id = id);
+    world.apply(jobs::put(job));
+    let later = world.state.index();
+    for (counter, expected) in [(2, 1), (later, later)] {
+        let job = restore_with(&mut world, &[(0, 1), (1, 1), (0, counter), (1, counter)], in_time).unwrap();
+        assert_eq!(job.volumes[0].repositories[0].snapshot, format!("0{expected}"));
+    }
+}
+
 /// Deploys the database in a stack with a job. Another service awaits the job with this condition.
 fn deploy_migration(world: &mut World, condition: pb::DependencyCondition) -> ServiceId {
     let id = only_service(world);
