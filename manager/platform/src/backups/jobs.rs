@@ -70,7 +70,8 @@ fn is_expired(state: &State, job: &pb::BackupJob, now: Moment) -> bool {
 fn gives_way(state: &State, job: &pb::BackupJob, wanted: &BTreeSet<&String>) -> bool {
     let is_from_before_restore = job.epoch != state.epoch_of_claims();
     // The old copy of a moved volume must not keep the new one waiting.
-    let has_moved = |name: &String| state.volume_backup(name).is_some_and(|record| record.node != job.node);
+    let has_moved =
+        |name: &String| state.volume_backup(name).is_some_and(|it| it.is_protected() && it.node != job.node);
     job.is_scheduled
         && (is_from_before_restore
             || (job.kind() == Kind::Snapshot && job.volumes.iter().all(|it| has_moved(&it.backup)))
