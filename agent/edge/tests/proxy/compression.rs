@@ -118,7 +118,11 @@ async fn part_of_a_body_arrives_at_once_and_a_broken_rest_is_an_error() {
 async fn response_beyond_64_open_encoders_is_plain_until_one_ends() {
     let program = TestProgram::manual("a");
     let node = TestNode::start(&[&program]).await;
-    let open = join_all((0..64).map(|_| begun(&node, &program))).await;
+    // One after the other, because the edge closes a connection whose request is late.
+    let mut open = Vec::new();
+    for _ in 0..64 {
+        open.push(begun(&node, &program).await);
+    }
     assert!(open.iter().all(|(response, _)| response.headers().contains_key("content-encoding")));
     let reply = head(200, "Content-Type: text/css\r\n") + &script();
     assert!(*exchange(&node, &program, &[GZIP], &reply).await.body() == script());
