@@ -226,9 +226,9 @@ pub(super) fn absent_history<'a>(state: &'a State, names: &'a [String]) -> impl 
     names.iter().filter_map(|name| state.volume_backup(name)).flat_map(move |record| {
         let former = record.repositories.iter().flat_map(|it| &it.former_holders);
         former.filter_map(move |id| node_of(state, id)).map(|node| {
-            let (volume, host) = (&record.volume, &node.description.hostname);
+            let host = &node.description.hostname;
             let cure = if node.has_contact() { "is sending them; try again later" } else { "is down; start it" };
-            (node, format!("the older snapshots of volume {volume} are on node {host}, which {cure}"))
+            (node, format!("its older snapshots are on node {host}, which {cure}"))
         })
     })
 }

@@ -331,8 +331,11 @@ impl Backups for BackupService {
         found.snapshots.retain(|it| it.id.starts_with(&selector.snapshot));
         let state = self.store.read();
         if state.backup_targets().any(|it| it.is_nodes() && selector.allows_target(&it.name)) {
-            let lasting = holders::absent_history(&state, &names).filter(|(node, _)| !node.has_contact());
-            found.errors.extend(lasting.map(|(_, text)| text));
+            for record in names.iter().filter_map(|name| state.volume_backup(name)) {
+                let absent = holders::absent_history(&state, std::slice::from_ref(&record.name));
+                let lasting = absent.filter(|(node, _)| !node.has_contact());
+                found.errors.extend(lasting.map(|(_, text)| format!("volume {}: {text}", record.volume)));
+            }
         }
         Ok(Response::new(found))
     }
