@@ -65,7 +65,8 @@ fn wait_for_start(machine: &Machine, rows: &str) {
 
 /// Takes a snapshot, and returns its id.
 fn snapshot(manager: &Machine, volume: &str) -> String {
-    let early = ["once a service has files in it", "no service has files"];
+    // The automatic target comes a moment after the second node.
+    let early = ["the swarm has none", "once a service has files in it", "no service has files"];
     let create = format!("volume snapshot create -q {volume}");
     wait_for("a snapshot", SOON, || skep(manager, &create).ok_unless(&early)).trim().to_owned()
 }
