@@ -187,9 +187,13 @@ fn operator_gets_one_answer_for_the_things_of_another_stack_and_for_missing_ones
     let is_allowed = |name: &str| [0, 1, 3].iter().any(|rank| is_listed(CALLS[*rank].1, name));
     let (mut wrong, mut unfound) = (Vec::new(), 0);
     for name in all_calls().into_iter().filter(|name| is_allowed(name) && !is_left_out(name)) {
+        // A field that holds a message takes no word, although a random id can decode as a message.
+        let is_read = |request: &Vec<u8>| !call(&user, &name, request).0.message().contains("no valid, uncompressed");
+        let takes_word = Vec::from_iter(requests_with(&name, "bonk").iter().map(is_read));
         for [foreign, missing] in &words {
-            for (first, second) in requests_with(&name, foreign).iter().zip(&requests_with(&name, missing)) {
-                let (first, second) = (call(&user, &name, first).0, call(&user, &name, second).0);
+            let pairs = requests_with(&name, foreign).into_iter().zip(requests_with(&name, missing));
+            for ((first, second), _) in pairs.zip(&takes_word).filter(|(_, takes_word)| **takes_word) {
+                let (first, second) = (call(&user, &name, &first).0, call(&user, &name, &second).0);
                 if first.code() != second.code() || first.message().replace(foreign, missing) != second.message() {
                     wrong.push(format!("{name} with {foreign}: {} | {}", first.message(), second.message()));
                 }
