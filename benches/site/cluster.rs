@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use crate::census::{Census, RunningContainer};
 use crate::machine::{Machine, Namespaces, address, cgroup, hostname, output};
+use crate::sys::Signal;
 use crate::{Result, in_parallel, lock, time_of_day, wait_for};
 
 pub(crate) const NODES: usize = 4;
@@ -31,6 +32,9 @@ const API_PORT: u16 = 2378;
 const NODE_LINK: &str = "rate 500mbit burst 512k latency 50ms";
 const SLOW_LINK: &str = "rate 16mbit burst 64k latency 200ms";
 const UNLIMITED_LINK: &str = "rate 20gbit burst 16m latency 50ms";
+
+/// The named pipe in the directory of a machine, through which `ssh/systemctl` asks for a reboot.
+const REBOOT_PIPE: &str = "reboot";
 
 /// Time limit for a command of the user, as an argument of `timeout`.
 const COMMAND_TIME_MAX: &str = "15m";
@@ -75,7 +79,7 @@ impl Cluster {
     pub(crate) fn start(dir: &Path) -> Result<Self> {
         let switch = Namespaces::switch()?;
         let registry = switch.plug("registry", REGISTRY_ADDRESS, "true")?;
-        let user = switch.plug("user", USER_ADDRESS, "true")?;
+        let user = switch.plug("user", USER_ADDRESS, &format!("{}/ssh/set-up-user", dir.display()))?;
         fs::write(dir.join("registry.pid"), registry.pid().to_string())?;
         fs::write(dir.join("user.pid"), user.pid().to_string())?;
         let mut cluster = Self {
@@ -117,6 +121,10 @@ impl Cluster {
         self.dir.join(hostname(node)).join("data")
     }
 
+    pub(crate) fn reboot_pipe(&self, node: usize) -> PathBuf {
+        self.dir.join(hostname(node)).join(REBOOT_PIPE)
+    }
+
     /// Limits both directions of the link between a machine and its port on the switch.
     fn shape(&self, port: &str, machine: &Namespaces, link: &str) -> Result<()> {
         self.switch.shell(&format!("tc qdisc replace dev {port} root tbf {link}"))?;
@@ -137,13 +145,34 @@ impl Cluster {
 
     /// Switches a machine on, unless it is on.
     pub(crate) fn boot(&self, node: usize) -> Result<()> {
-        if self.is_on(node) {
+        let mut machine = self.machine(node);
+        if machine.namespaces().is_ok() {
             return Ok(());
         }
-        let mut machine = self.machine(node);
-        machine.boot(&self.switch)?;
+        self.log(&format!("{} {} boots", time_of_day(), hostname(node)));
+        machine.power_on(&self.switch)?;
+        // As on a real machine, sshd is up before the node is ready.
+        machine.namespaces()?.shell(&format!("{0}/ssh/boot {0}/{1}", self.dir.display(), hostname(node)))?;
+        machine.start_daemon()?;
         fs::write(self.pid_file(node), machine.namespaces()?.pid().to_string())?;
         self.shape(&hostname(node), machine.namespaces()?, NODE_LINK)
+    }
+
+    /// Stops a machine in the order of the units in `deploy/systemd`. Like systemd, it goes on if a step fails.
+    pub(crate) fn shut_down(&self, node: usize) -> Result<()> {
+        let log = |text: &str| self.log(&format!("{} {} {}", time_of_day(), hostname(node), text.trim()));
+        let mut machine = self.machine(node);
+        log("shuts down");
+        if let Err(error) = machine.end_daemon(Signal::Term) {
+            log(&format!("has failed to stop its daemon: {error}"));
+        }
+        match machine.skep(&["halt", "--data-dir", &self.disk(node).to_string_lossy()]) {
+            Ok(text) => log(&format!("has halted: {text}")),
+            Err(error) => log(&format!("has failed to halt: {error}")),
+        }
+        machine.end_processes()?;
+        machine.cut_power(&self.switch)?;
+        Ok(fs::remove_file(self.pid_file(node))?)
     }
 
     /// Cuts the power of a machine, unless it is off.
@@ -234,6 +263,7 @@ fn new_machine(dir: &Path, node: usize) -> Result<Machine> {
         mount -o loop,discard $0/disk $0/data; losetup --direct-io=on $(findmnt -n -o SOURCE $0/data)";
     output(Command::new("sh").args(["-ec", format]).arg(dir.join(hostname(node))))
         .map_err(|error| format!("make the disk of {}: {error}", hostname(node)))?;
+    output(Command::new("mkfifo").arg(dir.join(hostname(node)).join(REBOOT_PIPE)))?;
     let mut machine = Machine::new(dir, node, dir.join("bin/skep"));
     machine.launcher = vec![format!("{}/limit-memory", dir.display()), cgroup(dir, node)];
     machine.options = vec![format!("--insecure-registry={REGISTRY}"), format!("--api-addr=0.0.0.0:{API_PORT}")];

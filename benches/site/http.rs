@@ -1,5 +1,6 @@
 //! A minimal HTTP/1.1 client for the edge, which keeps its connection open.
 
+use std::fmt;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -20,9 +21,21 @@ pub(crate) struct Response {
 impl Response {
     /// Returns the body if the status is 200.
     pub(crate) fn success(self) -> Result<Vec<u8>> {
-        if self.status == 200 { Ok(self.body) } else { Err(format!("status {}", self.status).into()) }
+        if self.status == 200 { Ok(self.body) } else { Err(BadStatus(self.status).into()) }
     }
 }
+
+/// The edge has answered with another status than 200.
+#[derive(Debug)]
+pub(crate) struct BadStatus(u16);
+
+impl fmt::Display for BadStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "status {}", self.0)
+    }
+}
+
+impl std::error::Error for BadStatus {}
 
 /// A client of one host at one node. Its thread must be in the network of the switch.
 #[derive(Debug)]

@@ -22,6 +22,7 @@ mod wait;
 mod cluster;
 mod data;
 mod http;
+mod reboots;
 mod rows;
 mod shop;
 mod site;

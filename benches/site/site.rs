@@ -6,6 +6,7 @@ use std::{env, thread};
 
 use crate::cluster::{Cluster, NODES};
 use crate::machine::output;
+use crate::reboots::Reboots;
 use crate::shop::{Part, Shop};
 use crate::sys::enter_network_of;
 use crate::visitors::Visitors;
@@ -22,6 +23,7 @@ pub(crate) struct Site {
     pub(crate) cluster: &'static Cluster,
     pub(crate) shop: Shop,
     pub(crate) visitors: Visitors,
+    pub(crate) reboots: Reboots,
     /// The holder of this lock gets the next turn, so a row cannot take two turns in a row while another waits.
     next_turn: Mutex<()>,
     turn: Mutex<()>,
@@ -40,8 +42,9 @@ impl Site {
         write_uploads(cluster, scale.uploads)?;
         say("Deploying the stack.");
         let (shop, visitors) = (Shop::open(cluster)?, Visitors::new(cluster, scale));
-        let (next_turn, turn) = Default::default();
-        let site: &Self = Box::leak(Box::new(Self { scale, cluster, shop, visitors, next_turn, turn }));
+        let (reboots, next_turn, turn) = Default::default();
+        let site: &Self = Box::leak(Box::new(Self { scale, cluster, shop, visitors, reboots, next_turn, turn }));
+        site.reboots.start(cluster);
         site.load_data()?;
         site.visitors.start();
         Part::ALL.into_iter().try_for_each(|part| site.visitors.wait_for_answers(part))?;

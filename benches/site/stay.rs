@@ -21,6 +21,7 @@ The site stays up, and its visitors go on. Use it as root, from another terminal
   $site user curl -s -H 'Host: web.test' {first}    # also app.test, api.test and admin.test, up to {last}
   $site publish 100             # push the release shop:100
   $site user env WEB=100 skep stack deploy shop
+  $site user skep node reboot   # the user can log in to each node as root
   $site ssh n2 skep ps          # a command or a shell on a node
   $site off n2                  # cut the power of a machine
   $site on n2

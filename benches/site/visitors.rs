@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::{Cluster, NODES};
 use crate::data::{patient_session, scatter, upload};
-use crate::http::Browser;
+use crate::http::{BadStatus, Browser};
 use crate::machine::hostname;
 use crate::protocols::Database;
 use crate::shop::Part;
@@ -30,10 +30,37 @@ const VISITS_PER_UPLOAD: usize = 10;
 #[derive(Clone, Debug)]
 pub(crate) struct Visit {
     part: Part,
-    node: usize,
-    begun: Instant,
+    pub(crate) node: usize,
+    pub(crate) begun: Instant,
     pub(crate) time: Duration,
-    pub(crate) has_failed: bool,
+    pub(crate) outcome: Outcome,
+}
+
+impl Visit {
+    pub(crate) fn ended(&self) -> Instant {
+        self.begun + self.time
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.outcome != Outcome::Success
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Success,
+    BadStatus,
+    NoAnswer,
+}
+
+impl Outcome {
+    fn of(result: &Result<()>) -> Self {
+        match result {
+            Ok(()) => Self::Success,
+            Err(error) if error.is::<BadStatus>() => Self::BadStatus,
+            Err(_) => Self::NoAnswer,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +129,7 @@ impl Visitors {
             } else {
                 browser.get("/").and_then(|response| response.success().map(drop))
             };
-            lock(&self.visits).push(Visit { part, node, begun, time: begun.elapsed(), has_failed: result.is_err() });
+            lock(&self.visits).push(Visit { part, node, begun, time: begun.elapsed(), outcome: Outcome::of(&result) });
             result?;
             thread::sleep(VISIT_PERIOD.saturating_sub(begun.elapsed()));
         }
@@ -143,7 +170,7 @@ impl Visitors {
         let since = Instant::now();
         wait_for(&format!("answers of {}", part.host()), || {
             let visits = self.visits_since(part, since);
-            let has_answer = |node: &usize| visits.iter().any(|visit| visit.node == *node && !visit.has_failed);
+            let has_answer = |node: &usize| visits.iter().any(|visit| visit.node == *node && !visit.has_failed());
             let silent = (0..NODES).find(|node| !has_answer(node));
             silent.map_or(Ok(()), |node| Err(format!("{} has none", hostname(node)).into()))
         })

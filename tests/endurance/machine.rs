@@ -148,6 +148,12 @@ impl Machine {
 
     /// Switches the machine on, connects it, and starts its daemon.
     pub(crate) fn boot(&mut self, switch: &Namespaces) -> Result<()> {
+        self.power_on(switch)?;
+        self.start_daemon()
+    }
+
+    /// Switches the machine on, and connects it. Its `/run` is new.
+    pub(crate) fn power_on(&mut self, switch: &Namespaces) -> Result<()> {
         fs::create_dir_all(&self.dir)?;
         // /etc/resolv.conf may be a link into /run.
         let mounts = format!(
@@ -157,16 +163,23 @@ impl Machine {
              mount --make-rshared /"
         );
         self.namespaces = Some(switch.plug(&hostname(self.node), address(self.node), &mounts)?);
-        self.start_daemon()
+        Ok(())
     }
 
     /// Unplugs the machine, and ends all its processes at the same moment.
     pub(crate) fn cut_power(&mut self, switch: &Namespaces) -> Result<()> {
         switch.shell(&format!("ip link del {}", hostname(self.node)))?;
-        self.end_processes()
+        self.remove_namespaces()
     }
 
-    fn end_processes(&mut self) -> Result<()> {
+    fn remove_namespaces(&mut self) -> Result<()> {
+        self.end_processes()?;
+        self.namespaces = None;
+        Ok(())
+    }
+
+    /// Ends all processes at the same moment. The machine stays connected, so their peers notice it.
+    pub(crate) fn end_processes(&mut self) -> Result<()> {
         let Some(idle) = self.namespaces.as_ref().map(Namespaces::pid) else { return Ok(()) };
         let namespace = |pid: u32, kind: &str| fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok();
         let shares = |pid, kind| namespace(pid, kind).is_some_and(|own| Some(own) == namespace(idle, kind));
@@ -184,11 +197,10 @@ impl Machine {
         if let Some(mut daemon) = self.daemon.take() {
             daemon.wait()?;
         }
-        self.namespaces = None;
         Ok(())
     }
 
-    /// Starts the daemon, and waits until it answers.
+    /// Starts the daemon, writes its pid into `daemon.pid`, and waits until it answers.
     pub(crate) fn start_daemon(&mut self) -> Result<()> {
         let mut log = File::options().create(true).append(true).open(self.log())?;
         writeln!(log, "==== {}: the test starts {}", time_of_day(), self.binary.display())?;
@@ -197,6 +209,7 @@ impl Machine {
         command.arg("--cgroup-parent").arg(Path::new(&self.cgroup).join(CONTAINERS));
         command.arg("--data-dir").arg(self.dir.join("data")).args(&self.options);
         self.daemon = Some(command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?);
+        fs::write(self.dir.join("daemon.pid"), self.daemon_pid()?.to_string())?;
         wait_for("the daemon to answer", || self.skep(&["version"]).map(drop))
     }
 
@@ -235,7 +248,7 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        match self.end_processes() {
+        match self.remove_namespaces() {
             Ok(()) => drop(fs::remove_dir_all(self.dir.join("data"))),
             Err(error) => eprintln!("failed to remove {}: {error}", self.cgroup),
         }

@@ -8,6 +8,7 @@
 //! [`Site::turn`] for one measurement, so no two measurements disturb each other.
 
 mod rabbitmq;
+mod reboot;
 mod recovery;
 mod releases;
 mod snapshots;
@@ -23,7 +24,7 @@ use crate::site::Site;
 use crate::{Result, join, lock, say};
 
 /// The rows in the order of the table. Those of one [`Timing`] also run in this order.
-pub(crate) const ALL: [&Row; 10] = [
+pub(crate) const ALL: [&Row; 11] = [
     &verdict::ROW,
     &rabbitmq::ROW,
     &snapshots::ROW,
@@ -31,6 +32,7 @@ pub(crate) const ALL: [&Row; 10] = [
     &releases::TEN_REPLICAS,
     &releases::ROLLBACK,
     &releases::MACHINE_OFF,
+    &reboot::ROW,
     &recovery::AFTER_30S,
     &recovery::AFTER_2M,
     &writes::ROW,

@@ -36,7 +36,7 @@ fn app_release(site: &Site) -> Result<Vec<Finding>> {
         let visits = site.visitors.visits_since(Part::App, begun);
         waits.push(visits.iter().map(|visit| visit.time).max().unwrap_or_default());
         requests += visits.len();
-        failures += visits.iter().filter(|visit| visit.has_failed).count();
+        failures += visits.iter().filter(|visit| visit.has_failed()).count();
     }
     let wait = median(waits);
     let mut measured = format!("{failures} of {requests} requests fail; the longest waits {}", time_text(wait));
