@@ -132,6 +132,7 @@ impl From<pb::NodeDescription> for NodeDescription {
                 .collect(),
             data: part.data.unwrap_or_default().into(),
             used_ranges: part.used_ranges.iter().take(USED_RANGES_MAX).filter_map(|text| text.parse().ok()).collect(),
+            boot: part.boot.chars().filter(char::is_ascii_alphanumeric).take(64).collect(),
             public_addresses: part
                 .own_addresses
                 .map(|own| own.public.iter().take(PUBLIC_ADDRESSES_MAX).filter_map(|text| text.parse().ok()).collect()),
@@ -156,6 +157,7 @@ impl From<&NodeDescription> for pb::NodeDescription {
             ipv6_addresses: part.ipv6_addresses.iter().take(IPV6_ADDRESSES_MAX).map(ToString::to_string).collect(),
             data: (part.data != NodeData::default()).then(|| (&part.data).into()),
             used_ranges: part.used_ranges.iter().take(USED_RANGES_MAX).map(ToString::to_string).collect(),
+            boot: part.boot.clone(),
             own_addresses: part.public_addresses.as_ref().map(|all| pb::OwnAddresses {
                 public: all.iter().take(PUBLIC_ADDRESSES_MAX).map(ToString::to_string).collect(),
             }),
@@ -233,6 +235,7 @@ mod tests {
                 ipv6_addresses: vec!["2001:db8::1".parse().unwrap()],
                 used_ranges: vec!["10.0.0.0/22".parse().unwrap()],
                 public_addresses: Some(vec![[203, 0, 113, 1].into()]),
+                boot: "b1".to_owned(),
                 ..NodeDescription::default()
             },
             status: NodeStatus {

@@ -148,6 +148,7 @@ impl From<&SpecRecord> for pb::SpecRecord {
             created_at: moment_ms(part.created_at),
             restores: part.restores.unwrap_or(0),
             outcome: outcome.into(),
+            is_before_release: false,
             failure: String::new(),
         }
     }

@@ -121,6 +121,16 @@ impl ContainerSpec {
         all.map(String::as_str).filter(|name| !name.is_empty())
     }
 
+    /// Returns the images that a node must have for a task.
+    pub fn needed_images(&self) -> impl Iterator<Item = pb::NeededImage> {
+        let mounted = self.mounts.iter().filter(|mount| mount.kind == MountKind::Image).map(|mount| &mount.source);
+        let steps = self.pre_start.iter().map(|step| &step.image).filter(|name| !name.is_empty());
+        let others = mounted.chain(steps).map(|name| pb::NeededImage { image: name.clone(), ..Default::default() });
+        [pb::NeededImage { image: self.image.clone(), image_digest: self.image_digest.clone() }]
+            .into_iter()
+            .chain(others)
+    }
+
     /// Applies [`keep_pin`] to the images of mounts and pre-start steps.
     pub fn keep_pins_of(&mut self, old: &Self) {
         for mount in self.mounts.iter_mut().filter(|mount| mount.kind == MountKind::Image) {

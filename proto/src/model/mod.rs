@@ -66,6 +66,7 @@ pub mod object;
 pub mod one_off;
 pub mod pace;
 pub mod placement;
+pub mod reboot;
 pub mod recovery_key;
 pub mod redact;
 pub mod repository;

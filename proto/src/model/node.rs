@@ -165,6 +165,8 @@ pub struct NodeDescription {
     pub used_ranges: Vec<IpNet>,
     /// The public addresses that the machine has, or that the node advertises. `None` if they are unknown.
     pub public_addresses: Option<Vec<IpAddr>>,
+    /// A word that changes with each boot of the machine. Empty if it is unknown.
+    pub boot: String,
 }
 
 impl NodeDescription {
@@ -172,6 +174,7 @@ impl NodeDescription {
     pub fn limit_to(&mut self, level: FeatureLevel) {
         if level < FeatureLevel::NEWEST {
             self.public_addresses = None;
+            self.boot.clear();
             self.data.marks.named_after.clear();
         }
     }

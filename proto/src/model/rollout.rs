@@ -8,11 +8,17 @@ use skep_common::delay::DoublingDelay;
 
 use super::moment::Moment;
 use super::service::{Service, TaskFailure, UpdateState};
-use super::spec::{RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig};
+use super::spec::{MONITOR_DEFAULT, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig};
 use super::{Mount, MountKind, Task, TaskState};
 
 /// Default timeout for a new task to start running. It is long enough to pull a large image.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(600);
+
+/// The service label that tells a written monitor time of updates from the equal default.
+pub const WRITTEN_MONITOR_LABEL: &str = "skep.update-monitor-written";
+
+/// The same for rollbacks.
+pub const WRITTEN_ROLLBACK_MONITOR_LABEL: &str = "skep.rollback-monitor-written";
 
 /// Default upper limit for the restart delay. It bounds the recovery time: a program that crashes
 /// while its database is down restarts at most one minute after the database recovers.
@@ -203,6 +209,13 @@ impl Service {
     #[must_use]
     pub fn rollout(&self) -> &UpdateConfig {
         if self.rollback().is_some() { &self.spec.rollback } else { &self.spec.update }
+    }
+
+    /// Returns whether a user has chosen the monitor time that currently applies.
+    #[must_use]
+    pub fn has_written_monitor(&self) -> bool {
+        let label = if self.rollback().is_some() { WRITTEN_ROLLBACK_MONITOR_LABEL } else { WRITTEN_MONITOR_LABEL };
+        self.rollout().monitor != MONITOR_DEFAULT || self.spec.labels.contains_key(label)
     }
 
     /// Returns the current spec as an entry of the history.

@@ -142,16 +142,24 @@ pub enum FailureEvidence {
     Task,
     /// The requests for the routes have failed.
     Requests,
+    /// A node cannot get an image, so no task has stopped.
+    Image,
 }
 
 impl FailureEvidence {
     /// Stands for the task in a failure that no single task has caused. Managers of all versions can store it.
     const NO_TASK: TaskId = TaskId::new(0);
+    /// Stands for the task that a failed pull has prevented.
+    const UNCREATED_TASK: TaskId = TaskId::new(1);
 
     /// Returns the evidence of a failure that names this task.
     #[must_use]
     pub fn of(task: TaskId) -> Self {
-        if task == Self::NO_TASK { Self::Requests } else { Self::Task }
+        match task {
+            Self::NO_TASK => Self::Requests,
+            Self::UNCREATED_TASK => Self::Image,
+            _ => Self::Task,
+        }
     }
 }
 
@@ -160,6 +168,12 @@ impl TaskFailure {
     #[must_use]
     pub fn of_requests(slot: Slot, reason: String) -> Self {
         Self { task: FailureEvidence::NO_TASK, slot, node: None, reason }
+    }
+
+    /// Returns the failure of a node to get an image. `slot` is any slot of the service.
+    #[must_use]
+    pub fn of_image(slot: Slot, reason: String) -> Self {
+        Self { task: FailureEvidence::UNCREATED_TASK, slot, node: None, reason }
     }
 
     /// Returns what has shown the failure.

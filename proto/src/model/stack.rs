@@ -95,6 +95,12 @@ pub struct StackContent {
 // `Eq` is valid, because the messages contain no floating-point numbers.
 impl Eq for StackContent {}
 
+/// Returns the specs of a revision, or none if they cannot be read.
+#[must_use]
+pub fn recorded_specs(revision: &pb::StackRevision) -> Vec<pb::ServiceSpec> {
+    pb::StackSnapshot::decode(revision.snapshot.clone()).unwrap_or_default().services
+}
+
 impl StackContent {
     /// Returns the approximate size in bytes.
     #[must_use]

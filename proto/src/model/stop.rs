@@ -26,6 +26,16 @@ impl Service {
         let is_long = is_default && stack_of(labels).is_some() && !task.is_single_writer();
         if is_long { LONG_GRACE } else { task.container.stop_grace }
     }
+
+    /// Returns whether a new task with this spec gets [`LONG_GRACE`]. It does not if visitors wait for its stop, unless
+    /// it is a known database. The leader still waits that long, because the task may be older than its route.
+    #[must_use]
+    pub fn grants_long_grace(&self, task: &TaskSpec) -> bool {
+        let (spec, container) = (&self.spec, &task.container);
+        let is_awaited = !spec.routes.is_empty() && spec.mode.is_single() && !spec.update.start_first;
+        let is_database = container.mounts.iter().any(|mount| container.has_database_at(&mount.target));
+        self.longest_grace(task) > container.stop_grace && (is_database || !is_awaited)
+    }
 }
 
 /// The error of a killed task begins with these words.

@@ -46,7 +46,7 @@ fn failure_message(progress: &pb::ServiceProgress, name: &str, failure: &pb::Slo
     let logs = format!("see `skep service logs {name}` and `skep service ps {name}`, then update the service again");
     if progress.update() == pb::UpdateState::Paused {
         let effect = match failure.evidence() {
-            FailureEvidence::Task => "replaces no more tasks",
+            FailureEvidence::Task | FailureEvidence::Image => "replaces no more tasks",
             FailureEvidence::Requests => "visitors return to the earlier version",
         };
         format!("update service {name}: {what}; the update is paused and {effect}: {logs}, or use --resume or --abort")
@@ -129,7 +129,7 @@ pub fn rollback_reason(progress: &pb::ServiceProgress, name: &str) -> String {
 /// Describes a task that has failed.
 #[must_use]
 pub fn failed_task(name: &str, failure: &pb::SlotProgress) -> String {
-    if failure.evidence() == FailureEvidence::Requests {
+    if failure.evidence() != FailureEvidence::Task {
         return failure.error.clone();
     }
     let task = if failure.slot == 0 { name.to_owned() } else { format!("{name}.{}", failure.slot) };

@@ -198,8 +198,8 @@ impl<'a> ApplyContext<'a> {
             Change::RemoveNode { node, if_version } => self.remove_node(node, if_version),
             Change::CreateService { service, spec } => self.create_service(service, *spec),
             Change::UpdateService { service, if_version, spec } => self.update_service(service, if_version, *spec),
-            Change::RollbackService { service, if_version, to, cause } => {
-                self.rollback_service(service, if_version, to, cause)
+            Change::RollbackService { service, if_version, to, cause, keeps_replicas } => {
+                self.rollback_service(service, if_version, (to, keeps_replicas), cause)
             }
             Change::ScaleService { service, if_version, replicas, reason } => {
                 self.scale_service(service, if_version, replicas, reason)

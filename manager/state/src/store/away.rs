@@ -4,7 +4,7 @@
 //! daemon grace period limits each wait, because the node then counts as down.
 
 use skep_proto::model::network::overlays;
-use skep_proto::model::{Node, NodeId, NodeState, Service, Task, TaskState};
+use skep_proto::model::{Availability, Node, NodeId, NodeState, Service, Task, TaskState};
 
 use super::State;
 
@@ -13,6 +13,14 @@ impl State {
     pub fn away_node(&self, id: NodeId) -> Option<&Node> {
         let node = self.node(*self.unavailable.get(&id)?)?;
         (node.status.state == NodeState::Disconnected).then_some(&**node)
+    }
+
+    /// Returns the paused node on which an update may replace the predecessor of a task.
+    pub fn paused_home(&self, task: &Task) -> Option<NodeId> {
+        let old = self.task(task.replaces?).filter(|old| old.spec_version != task.spec_version)?;
+        let node = self.node(old.node?).filter(|node| node.status.state == NodeState::Ready)?;
+        let is_paused = node.spec.availability == Availability::Pause && node.description.trouble.is_empty();
+        (is_paused && self.feature_level() >= crate::feature::NEWEST).then_some(node.id)
     }
 
     /// Returns the node of a running task if its daemon is away. A request to stop this task would

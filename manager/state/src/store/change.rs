@@ -216,6 +216,8 @@ pub enum Change {
         to: u64,
         /// The failure that caused the rollback. `None` if a user requested the rollback.
         cause: Option<skep_proto::model::TaskFailure>,
+        /// Whether the service keeps its number of replicas.
+        keeps_replicas: bool,
     },
     /// Sets the number of replicas that the autoscaler has chosen. The spec version stays the same,
     /// so the history, the restart counters and a paused update are not affected.

@@ -119,11 +119,14 @@ impl From<&Change> for Wire {
                 r#ref: some_ref(service.to_bytes(), *if_version),
                 spec: Some((&**spec).into()),
             })),
-            Change::RollbackService { service, if_version, to, cause } => Self::RollbackService(pb::ServiceRollback {
-                r#ref: some_ref(service.to_bytes(), *if_version),
-                to: *to,
-                cause: cause.as_ref().map(Into::into),
-            }),
+            Change::RollbackService { service, if_version, to, cause, keeps_replicas } => {
+                Self::RollbackService(pb::ServiceRollback {
+                    r#ref: some_ref(service.to_bytes(), *if_version),
+                    to: *to,
+                    cause: cause.as_ref().map(Into::into),
+                    keeps_replicas: *keeps_replicas,
+                })
+            }
             Change::ScaleService { service, if_version, replicas, reason } => Self::ScaleService(pb::ServiceScale {
                 r#ref: some_ref(service.to_bytes(), *if_version),
                 replicas: *replicas,
@@ -326,7 +329,13 @@ fn update_service(wire: pb::ServiceUpdate) -> Result<Change, ConvertError> {
 fn rollback_service(wire: pb::ServiceRollback) -> Result<Change, ConvertError> {
     let (id, if_version) = read_ref(wire.r#ref)?;
     let cause = wire.cause.map(TryInto::try_into).transpose()?;
-    Ok(Change::RollbackService { service: ServiceId::from_bytes(&id)?, if_version, to: wire.to, cause })
+    Ok(Change::RollbackService {
+        service: ServiceId::from_bytes(&id)?,
+        if_version,
+        to: wire.to,
+        cause,
+        keeps_replicas: wire.keeps_replicas,
+    })
 }
 
 fn scale_service(wire: pb::ServiceScale) -> Result<Change, ConvertError> {

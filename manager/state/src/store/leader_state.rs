@@ -38,6 +38,8 @@ pub struct LeaderState {
     pub load: super::load::ClusterLoad,
     /// Why tasks wait or have moved.
     pub notes: super::task_notes::TaskNotes,
+    /// The images that nodes fetch for their next tasks.
+    pub fetches: std::sync::Arc<super::Fetches>,
     /// What the leader intends to do about the data of lost nodes.
     pub recoveries: Vec<pb::RecoveryNote>,
 }

@@ -267,6 +267,12 @@ impl Store {
         self.inner.services.wake(&changed);
     }
 
+    /// Stores the state of the fetches, and wakes the loops and the watchers of the services that it concerns.
+    pub fn set_fetches(&self, fetches: super::Fetches, services: BTreeSet<ServiceId>) {
+        self.inner.leader_state.write().fetches = Arc::new(fetches);
+        self.publish(&ChangedObjects { services, ..ChangedObjects::default() });
+    }
+
     /// Stores what the leader does about the data of lost nodes.
     pub fn set_recoveries(&self, notes: Vec<skep_proto::pb::RecoveryNote>) {
         self.inner.leader_state.write().recoveries = notes;

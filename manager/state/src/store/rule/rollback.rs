@@ -42,12 +42,14 @@ impl ApplyContext<'_> {
         &mut self,
         id: ServiceId,
         was: u64,
-        to: u64,
+        (to, keeps_replicas): (u64, bool),
         cause: Option<TaskFailure>,
     ) -> Result<(), Refusal> {
         let before = self.service(id, was)?;
         let missing = || Refusal::NoSpec { name: before.spec.name.to_string(), version: to };
-        let spec = restored_spec(&before, to).ok_or_else(missing);
+        let with_replicas =
+            |spec: ServiceSpec| if keeps_replicas { ServiceSpec { mode: before.spec.mode, ..spec } } else { spec };
+        let spec = restored_spec(&before, to).map(with_replicas).ok_or_else(missing);
         match (spec.and_then(|spec| self.update_service(id, was, spec)), cause) {
             (Ok(()), cause) => self.mark_as_rollback(id, Rollback { from: before.spec_version, to, cause }),
             (Err(refusal), None) => Err(refusal),
@@ -78,6 +80,7 @@ impl ApplyContext<'_> {
                 FailureEvidence::Requests if !self.state.follows(OldRule::RollbackBlamesTask) => {
                     "update rolled back due to failed requests".to_owned()
                 }
+                FailureEvidence::Image => "update rolled back due to a failed pull".to_owned(),
                 _ => format!("update rolled back due to failure or early termination of task {}", cause.task),
             };
             // As in Docker, clear the previous spec, so that a second rollback cannot restore the

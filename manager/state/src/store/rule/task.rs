@@ -88,7 +88,8 @@ impl ApplyContext<'_> {
             let accepts_tasks = self.state.nodes.get(&item.node).is_some_and(|entry| entry.accepts_tasks);
             let task = self.state.tasks.get(handle);
             group = Some((task.service, task.spec_version));
-            if !accepts_tasks || !may_assign(task, item) || self.state.waits_for_move(task, Some(item.node)) {
+            let is_taken = accepts_tasks || self.state.paused_home(task) == Some(item.node);
+            if !is_taken || !may_assign(task, item) || self.state.waits_for_move(task, Some(item.node)) {
                 // Wake the scheduler, so that it plans this task again. The task or node changed
                 // after the scheduler made its plan. That change did not wake the scheduler,
                 // because the task was already waiting.

@@ -17,8 +17,8 @@ pub struct OneOff {
     pub slot: Slot,
     /// The node that runs it.
     pub node: NodeId,
-    /// The only user who may open tunnels to the container.
-    pub user: String,
+    /// The only user who may open tunnels to the container. `None`: the node only fetches the images, for a later task.
+    pub user: Option<String>,
 }
 
 /// Keeps a one-off container in the list until it is dropped.

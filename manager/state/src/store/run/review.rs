@@ -55,7 +55,7 @@ pub enum Exemption {
     Login,
     /// The transaction is itself the audit record of an order to a node.
     OrderRecord,
-    /// The leader notes which notices a deploy has shown. The deploy has had its review.
+    /// The leader notes which notices a deploy has shown, and whether it has failed. The deploy has had its review.
     SeenNotices,
     /// The leader stores its own verdict on a release, which a viewer may be the first to see.
     ReleaseVerdict,
