@@ -7,6 +7,17 @@ use std::thread;
 
 use skep_proto::model::{NodeDescription, Platform, Resources};
 
+/// Returns a word that changes with each boot. `dir` is in the run directory, which a boot empties. The kernel's own id
+/// would not do for a node in a container.
+#[expect(clippy::disallowed_methods, reason = "driver: owns the file of the boot")]
+pub(super) fn boot_word(dir: &Path) -> io::Result<String> {
+    let path = dir.with_file_name("boot");
+    if !path.try_exists()? {
+        skep_common::disk::replace(&path, uuid::Uuid::new_v4().simple().to_string().as_bytes(), 0o644, false)?;
+    }
+    fs::read_to_string(path)
+}
+
 /// Number of nano-CPUs in one CPU.
 const NANOS: u64 = 1_000_000_000;
 

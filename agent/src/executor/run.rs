@@ -25,7 +25,7 @@ use skep_image::registry::Registries;
 use skep_network::NetworkError;
 use skep_proto::model::confine;
 use skep_proto::model::spec::STOP_GRACE_DEFAULT;
-use skep_proto::model::{ContainerSpec, MountKind, NodeDescription, TaskId};
+use skep_proto::model::{NodeDescription, TaskId};
 use skep_proto::pb;
 use skep_runtime::{ContainerId, ContainerStatus, Runtime, RuntimeError};
 use tokio::sync::watch;
@@ -35,7 +35,7 @@ use self::image_volumes::UnstartedTasks;
 use self::stop_signals::{SIGKILL, StopSignals, repeat_when_handled};
 use super::cluster_images::ImageExchange;
 use super::container::{container_id, exited, pinned_or_own, recovered, spec, started, task_id};
-use super::describe::describe_machine;
+use super::describe::{boot_word, describe_machine};
 use super::image_copy::ImageReceiver;
 use super::inventory::{Inventory, WriterPhase};
 use super::kill_order;
@@ -289,6 +289,8 @@ impl Executor for RuntimeExecutor {
         let ability = self.runtime.id_mapping_obstacle().unwrap_or(confine::FULL);
         machine.engine_labels.insert(confine::CONFINE_LABEL.to_owned(), ability.to_owned());
         machine.public_addresses = Some(self.networks.public_addresses().await);
+        machine.boot = boot_word(&self.supervisor.settings.dir)
+            .map_err(|error| ExecError::of_node("store the id of this boot", error))?;
         let data = self.inventory.report().await;
         let used_ranges = self.networks.used_ranges().await;
         Ok(NodeDescription { data_path_key, ipv6_addresses, generic_resources, data, used_ranges, ..machine })
@@ -314,16 +316,8 @@ impl Executor for RuntimeExecutor {
     }
 
     async fn fetch_image(&self, order: &TaskOrder) -> Result<(), ExecError> {
-        let container = &order.template.spec.container;
         self.prove_access(order).await?;
-        self.fetch_one_image(order.task, container).await?;
-        for mount in container.mounts.iter().filter(|mount| mount.kind == MountKind::Image) {
-            let mounted = ContainerSpec { image: mount.source.clone(), ..ContainerSpec::default() };
-            self.fetch_one_image(order.task, &mounted).await?;
-        }
-        for step in container.pre_start.iter().filter(|step| !step.image.is_empty()) {
-            self.fetch_one_image(order.task, &container.of_step(step)).await?;
-        }
+        self.fetch_all_images(order.task, order.template.spec.container.needed_images().collect()).await?;
         self.supervisor.fetch_files(order).await
     }
 

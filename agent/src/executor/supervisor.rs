@@ -262,9 +262,7 @@ impl Supervisor {
         }
         let results = [HealthStatus::Healthy, HealthStatus::Unhealthy];
         match self.containers.wait_for_health(container_id(self.containers.runtime(), task).as_str(), &results).await {
-            Some(health) if health.status == HealthStatus::Unhealthy => {
-                Err(format!("{}; {SLOW_START}", self.unhealthy(task, &health)))
-            }
+            Some(health) if health.status == HealthStatus::Unhealthy => Err(self.unhealthy(task, &health, SLOW_START)),
             _ => Ok(()),
         }
     }
@@ -278,7 +276,7 @@ impl Supervisor {
         }
         let id = container_id(self.containers.runtime(), task);
         tokio::select! {
-            Some(health) = self.containers.wait_for_health(id.as_str(), &[HealthStatus::Unhealthy]) => self.unhealthy(task, &health),
+            Some(health) = self.containers.wait_for_health(id.as_str(), &[HealthStatus::Unhealthy]) => self.unhealthy(task, &health, ""),
             never = self.follow_files(task) => match never {},
         }
     }
@@ -323,10 +321,11 @@ impl Supervisor {
     }
 
     /// Returns the error message for an unhealthy task. The message has the same prefix as Docker's.
-    fn unhealthy(&self, task: TaskId, health: &HealthState) -> String {
+    fn unhealthy(&self, task: TaskId, health: &HealthState, advice: &str) -> String {
         let text = format!("unhealthy container: the health check failed {} times in a row", health.failing_streak);
         let container = self.spec(container_id(self.containers.runtime(), task).as_str());
-        with_output(text, health.log.last().map_or("", |result| &result.output), &container)
+        let output = health.log.last().map_or("", |result| &result.output);
+        [with_output(text, output, &container), advice.to_owned(), whole_output(output, &container)].concat()
     }
 
     async fn follow_files(&self, task: TaskId) -> Infallible {
@@ -402,14 +401,56 @@ fn find_source(containers: &Containers, source: &str, may_create: bool) -> Resul
 }
 
 /// The advice for a task that was never healthy.
-const SLOW_START: &str = "if the program needs longer to start, raise start_period (--health-start-period); if the check \
+const SLOW_START: &str = "; if the program needs longer to start, raise start_period (--health-start-period); if the check \
                           does not fit it, write `healthcheck: {disable: true}` (--no-healthcheck)";
 
-/// Appends the last line of a command's output to `text`, without the variables of its container. The
+/// Appends the line of a command's output that explains a failure to `text`, without the variables of its container. The
 /// engine or the log has already hidden the secrets.
 pub(super) fn with_output(text: String, output: &str, container: &skep_runtime::ContainerSpec) -> String {
-    match without_secrets(output, &container.env).lines().map(str::trim).rfind(|line| !line.is_empty()) {
+    match telling_line(&without_secrets(output, &container.env)) {
         Some(line) => format!("{text}: {}", line.chars().take(OUTPUT_SHOWN).collect::<String>()),
         None => text,
+    }
+}
+
+/// Returns the last line that begins with the name of an exception, or else the last line. A runtime may print a stack
+/// and its version after the error.
+fn telling_line(output: &str) -> Option<&str> {
+    let lines = || output.lines().map(str::trim).filter(|line| !line.is_empty());
+    let is_exception = |line: &&str| {
+        let name = line.split([':', ' ']).next().unwrap_or_default();
+        name.ends_with("Error") || name.ends_with("Exception")
+    };
+    lines().rfind(is_exception).or_else(|| lines().next_back())
+}
+
+/// Returns the words that add an output of several lines to the error of a task.
+fn whole_output(output: &str, container: &skep_runtime::ContainerSpec) -> String {
+    let output = without_secrets(output, &container.env);
+    match Vec::from_iter(output.lines().map(str::trim).filter(|line| !line.is_empty()))[..] {
+        [] | [_] => String::new(),
+        ref lines => format!("; its whole output: {}", lines.join(" | ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::telling_line;
+
+    #[test]
+    fn exception_explains_a_failure_better_than_the_last_line() {
+        let node = "node:events:486\n  throw er; // Unhandled 'error' event\n\nError: connect ECONNREFUSED 127.0.0.1:3000\n    at done \
+                    (node:net:1637:16) {\n  port: 3000\n}\n\nNode.js v26.15.1\n";
+        for (output, expected) in [
+            (node, Some("Error: connect ECONNREFUSED 127.0.0.1:3000")),
+            (
+                "Traceback (most recent call last):\nOSError: 111\n\nurllib.error.URLError: refused\n",
+                Some("urllib.error.URLError: refused"),
+            ),
+            ("Connecting to 127.0.0.1\nwget: can't connect\n\n", Some("wget: can't connect")),
+            (" \n", None),
+        ] {
+            assert_eq!(telling_line(output), expected);
+        }
     }
 }

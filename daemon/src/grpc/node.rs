@@ -95,6 +95,10 @@ impl NodeAgent for NodeService {
         Ok(Response::new(stream::once(holding).boxed()))
     }
 
+    async fn fetch_images(&self, request: Request<pb::ImageOrder>) -> Reply<pb::Empty> {
+        done(self.executor.fetch_images(request.into_inner()).await)
+    }
+
     async fn send_image(&self, request: Request<Streaming<pb::TunnelPart>>) -> Reply<TunnelParts> {
         self.executor.send_image(request.into_inner()).await.map(Response::new)
     }

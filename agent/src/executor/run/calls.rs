@@ -2,6 +2,8 @@
 #![expect(clippy::missing_errors_doc, reason = "each error is the reply to the leader")]
 
 use skep_api::tunnel::TunnelParts;
+use skep_proto::chain::chain;
+use skep_proto::model::TaskId;
 use skep_proto::pb;
 use tonic::{Status, Streaming};
 
@@ -19,6 +21,13 @@ impl RuntimeExecutor {
     pub async fn report_data(&self) -> pb::FilledSources {
         self.inventory.until_reported().await;
         pb::FilledSources { sources: self.inventory.filled_sources() }
+    }
+
+    /// Answers `FetchImages`.
+    pub async fn fetch_images(&self, order: pb::ImageOrder) -> Result<(), Status> {
+        let task = TaskId::from_bytes(&order.task).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let fetched = Box::pin(self.fetch_all_images(task, order.images)).await;
+        fetched.map_err(|error| Status::failed_precondition(format!("failed to {}", chain(&error))))
     }
 
     /// Answers `SendImage`.

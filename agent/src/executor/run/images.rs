@@ -6,6 +6,7 @@ use skep_image::{ImageError, parse_reference};
 use skep_image_reference::ImageReference;
 use skep_proto::model::image::{UNPROVEN_LABEL, digest_in};
 use skep_proto::model::{ContainerSpec, TaskId};
+use skep_proto::pb;
 
 use super::RuntimeExecutor;
 use crate::executor::cluster_images::ExchangeError;
@@ -34,9 +35,17 @@ impl RuntimeExecutor {
         Ok(())
     }
 
+    /// Makes sure that this node has these images.
+    pub(super) async fn fetch_all_images(&self, task: TaskId, images: Vec<pb::NeededImage>) -> Result<(), ExecError> {
+        for pb::NeededImage { image, image_digest } in images {
+            self.fetch_one_image(task, &ContainerSpec { image, image_digest, ..ContainerSpec::default() }).await?;
+        }
+        Ok(())
+    }
+
     /// Makes sure that this node has the image of `container`. Pulls the image only if it is
     /// missing. If the pull from a registry fails, falls back to a local image with the same name.
-    pub(super) async fn fetch_one_image(&self, task: TaskId, container: &ContainerSpec) -> Result<(), ExecError> {
+    async fn fetch_one_image(&self, task: TaskId, container: &ContainerSpec) -> Result<(), ExecError> {
         let images = self.runtime.images();
         let has_name = images.contains(container.fallback_image());
         match Box::pin(self.fetch_from_cluster(task, container)).await {
