@@ -13,7 +13,7 @@
 //! secrets of their tasks, and connects users with tasks.
 //!
 //! These components do not import each other. They share the rules in [`data`], [`fit`], [`balance`], [`siblings`],
-//! [`spare_images`], [`updates`] and [`waits`]. Most of those are methods of the state, in traits that a user must import. `apply` cannot
+//! [`late_crashes`], [`spare_images`], [`successors`], [`updates`] and [`waits`]. Most of those are methods of the state, in traits that a user must import. `apply` cannot
 //! call them, so a mend there needs no feature level. [`platform`] has all questions to the crate above.
 
 // The shared fixtures name this crate as the others do.
@@ -29,6 +29,7 @@ pub mod data;
 pub mod dispatcher;
 pub mod fit;
 pub mod forward;
+pub mod late_crashes;
 pub mod membership;
 pub mod orchestrator;
 pub mod platform;
@@ -37,6 +38,7 @@ pub mod scheduler;
 pub mod siblings;
 pub mod spare_images;
 mod status;
+pub mod successors;
 pub mod updates;
 pub mod waits;
 

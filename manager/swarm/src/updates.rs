@@ -1,6 +1,6 @@
 //! Says whether the update of a service has ended, to which spec it would return, and whether it may go on.
 
-use skep_proto::model::{Service, ServiceSpec, UpdateState};
+use skep_proto::model::{Mode, Service, ServiceSpec, UpdateState};
 
 /// How far a release has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,4 +54,14 @@ pub fn spec_in_force(service: &Service) -> Option<(u64, &ServiceSpec)> {
     let spec = &service.spec;
     fallback_spec(service)
         .filter(|(_, old)| waits && old.routes != spec.routes && (&old.task, &old.ports) == (&spec.task, &spec.ports))
+}
+
+/// Returns whether two specs differ only by a restart and by their number of replicas. Such a change is no release.
+pub fn is_same_release(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+    let mut other = other.clone();
+    other.task.force_update = one.task.force_update;
+    if let (Mode::Replicated { .. }, Mode::Replicated { .. }) = (one.mode, other.mode) {
+        other.mode = one.mode;
+    }
+    *one == other
 }

@@ -65,12 +65,13 @@ impl RolloutChecker {
     }
 
     /// A rollback must restore exactly the earlier spec. The only exception is the number of
-    /// replicas of an autoscaled service.
+    /// replicas, which an autoscaled service and a rollback by hand may keep.
     fn invariant_rollback_restores_an_earlier_spec(&self, service: &Service) -> Verdict {
         let Some((old, _)) = service.history.restores.and_then(|to| self.specs.get(&(service.id, to))) else {
             return Ok(());
         };
-        let mode = if old.autoscale.is_some() { service.spec.mode } else { old.mode };
+        let keeps_replicas = service.previous_spec.as_ref().is_some_and(|before| before.mode == service.spec.mode);
+        let mode = if old.autoscale.is_some() || keeps_replicas { service.spec.mode } else { old.mode };
         if service.spec == (ServiceSpec { mode, ..old.clone() }) {
             return Ok(());
         }

@@ -2,11 +2,7 @@
 //! slot would get, or it is refused.
 
 use skep_proto::model::data::source_text;
-use skep_proto::model::rollout::SlotFailures;
-use skep_proto::model::{
-    Availability, DesiredState, Meta, Moment, Node, NodeId, NodeState, Service, Slot, Task, TaskId, TaskState,
-    TaskStatus,
-};
+use skep_proto::model::{Availability, Moment, Node, NodeId, NodeState, Service, Slot, Task, TaskState};
 use skep_proto::pb;
 
 use crate::data::DataBindings;
@@ -14,6 +10,7 @@ use crate::data::DataIdentities;
 use crate::data::DataView;
 use crate::data::NeededData;
 use crate::fit::NodeFit;
+use crate::successors::places::next_task;
 use skep_manager_state::store::{OneOff, State};
 
 /// These programs do not notice a server in another container, and would damage its files.
@@ -151,28 +148,6 @@ fn first_with_data(state: &State, service: &Service, places: &[(Slot, &Node)], n
 /// Returns whether tasks have written to a volume of their image on this node.
 fn has_kept_data(service: &Service, node: &Node) -> bool {
     node.description.data.marks.kept_for.contains(&service.id)
-}
-
-/// Returns a new task of a slot, as the argument for the rules about tasks. It is never stored.
-pub(super) fn next_task(service: &Service, slot: Slot, now: Moment) -> Task {
-    Task {
-        id: TaskId::new(0),
-        meta: Meta { created_at: now, ..Meta::default() },
-        service: service.id,
-        slot,
-        spec_version: service.spec_version,
-        job_iteration: 0,
-        is_move: false,
-        is_preempted: false,
-        node: None,
-        addresses: Box::default(),
-        desired: DesiredState::Running,
-        status: TaskStatus::new(TaskState::Pending, now, ""),
-        start_after: None,
-        replaces: None,
-        restarts: Vec::new(),
-        failures: SlotFailures::default(),
-    }
 }
 
 /// Returns the order for the node. It has no ports, and makes the node check all data.

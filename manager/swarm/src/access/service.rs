@@ -105,7 +105,7 @@ impl AccessService {
             let state = self.store.read();
             state.task(task).and_then(|task| Some((task.node?, state.service(task.service)?.spec.name.to_string())))
         };
-        let one_off = self.store.one_off(task).filter(|one_off| one_off.user == start.user);
+        let one_off = self.store.one_off(task).filter(|one_off| one_off.user.as_ref() == Some(&start.user));
         let found = found.or(one_off.map(|one_off| (one_off.node, one_off.service.spec.name.to_string())));
         let (node, service) = found.ok_or_else(|| AccessError::NoTask { word: task.to_string() })?;
         // Unlike a token, a user belongs to one machine.
@@ -184,6 +184,9 @@ impl TaskAccess for TaskAccessService {
     ) -> Result<Response<Self::GetTaskFilesStream>, Status> {
         let (node, request) = (self.store.calling_node(&request)?, request.into_inner());
         let task = TaskId::from_bytes(&request.task).map_err(AccessError::Id)?;
+        if self.store.one_off(task).is_some_and(|it| it.user.is_none()) {
+            return Err(AccessError::NotOnNode { task }.into());
+        }
         let files = self.access.own_task(node, task)?.files(&self.store.read(), request.only_followed)?;
         Ok(Response::new(stream::iter(files).map(|file| file.map_err(Status::from)).boxed()))
     }

@@ -249,6 +249,9 @@ impl DataView<'_> {
     /// Returns the time since which a node is away for a task that waits `move_after` for its data.
     fn away_since(&self, node: &Node, move_after: Duration) -> Option<Moment> {
         let status = &node.status;
+        if skep_proto::model::reboot::RebootMark::is_away(&node.spec) {
+            return None;
+        }
         if status.state == NodeState::Down {
             return Some(status.since.min(status.drained_since.unwrap_or(status.since)));
         }

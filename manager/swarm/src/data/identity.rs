@@ -7,11 +7,12 @@ use crate::data::GivenUpCopies;
 use crate::data::ImageVolumes;
 use crate::data::LeftFiles;
 use easy_ext::ext;
+use skep_proto::model::data::is_path;
 use skep_proto::model::data_mark::{DataContent, DataMark};
-use skep_proto::model::{DataKind, Mode, Moment, Node, NodeId, NodeState, Service, Slot};
+use skep_proto::model::{Availability, DataKind, Mode, Moment, Node, NodeId, NodeState, Service, Slot};
 use skep_proto::pb;
 
-use super::{DataClaim, DataView};
+use super::{DataClaim, DataTie, DataView, TieCause};
 use skep_manager_state::store::State;
 
 /// Returns the mark that a node has reported for a source, or `None` if it is unknown.
@@ -27,6 +28,13 @@ pub fn mark_on(node: &Node, source: &str) -> Option<DataMark> {
 /// Returns the generation of the copy that a node has reported for a source, or 0.
 fn generation_on(node: &Node, source: &str) -> u32 {
     mark_on(node, source).map_or(0, |mark| mark.generation)
+}
+
+/// Returns whether a claim is on a volume without files, by the newest report of a node that is connected.
+fn is_empty_volume(state: &State, claim: &DataClaim) -> bool {
+    let node = state.node(claim.node).filter(|node| node.status.state == NodeState::Ready);
+    let mark = node.and_then(|node| mark_on(node, &claim.source)).filter(|mark| mark.id == claim.mark.id);
+    !claim.is_filled() && !is_path(&claim.source) && mark.is_some_and(|mark| mark.content == DataContent::Empty)
 }
 
 /// Sorts the nodes that may have got the data of a claim. The greatest one has it.
@@ -114,13 +122,26 @@ pub impl State {
     }
 
     /// Returns whether a claim keeps tasks away from other data with its name. A copy without files
-    /// binds no slot of a service whose replicas mount the same name.
+    /// binds no slot of a service whose replicas mount the same name, and no slot that a drain has stopped.
     fn is_binding(&self, claim: &DataClaim) -> bool {
         if claim.place().is_none() || claim.is_void() {
             return false;
         }
         let is_known_empty = !claim.is_filled() && claim.mark.id.is_some();
-        if is_known_empty { self.claimant(claim).is_some_and(has_copy_per_slot) } else { true }
+        let is_released = |user: &Service| {
+            let is_drained = self.node(claim.node).is_some_and(|node| node.spec.availability == Availability::Drain);
+            is_drained
+                && is_empty_volume(self, claim)
+                && !self.slot(user.id, claim.slot).any(|task| task.holds_resources())
+        };
+        !is_known_empty || self.claimant(claim).is_some_and(|user| has_copy_per_slot(user) && !is_released(user))
+    }
+
+    /// Returns whether a drain frees a slot from its node, unless its task writes a file until its end.
+    fn has_only_empty_volumes(&self, service: &Service, slot: Slot) -> bool {
+        let ties = DataView::of(self, service, service.current()).ties(slot);
+        let is_left = |tie: &DataTie<'_>| matches!(tie.cause, TieCause::Claim(claim) if is_empty_volume(self, claim));
+        !ties.is_empty() && ties.iter().all(is_left)
     }
 
     /// Returns whether a node lacks the data that slots have used there under this name.

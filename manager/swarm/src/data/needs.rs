@@ -12,8 +12,9 @@ use crate::data::DataBindings;
 use crate::data::DataIdentities;
 use easy_ext::ext;
 use skep_proto::model::data::is_path;
+use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::{
-    DataKind, DataMount, Moment, Node, NodeId, NodeState, Service, ServiceId, ServiceSpec, Slot, Task,
+    Availability, DataKind, DataMount, Moment, Node, NodeId, NodeState, Service, ServiceId, ServiceSpec, Slot, Task,
 };
 
 use super::rebind::has_placed_task;
@@ -486,11 +487,21 @@ impl<'a> DataView<'a> {
         if !with_files.is_empty() {
             return with_files;
         }
-        let local = self.usable(self.local_holders(source), source);
+        let attracts = |node: &NodeId| !self.is_drained_and_empty(*node, source);
+        let local = self.usable(self.local_holders(source).filter(attracts), source);
         if !local.is_empty() {
             return local;
         }
-        self.usable(self.state.data_holders(source).map(|(node, _)| node), source)
+        self.usable(self.state.data_holders(source).map(|(node, _)| node).filter(attracts), source)
+    }
+
+    /// Returns whether a drained node reports that it has no file in a volume.
+    fn is_drained_and_empty(&self, node: NodeId, source: &str) -> bool {
+        let is_drained = self
+            .state
+            .node(node)
+            .is_some_and(|node| node.spec.availability == Availability::Drain && node.status.state == NodeState::Ready);
+        is_drained && !is_path(source) && self.mark(node, source).is_some_and(|it| it.content == DataContent::Empty)
     }
 
     /// Returns the nodes with the oldest copy of the service that was removed last and has left files in a source.

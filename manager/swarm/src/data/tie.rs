@@ -179,7 +179,7 @@ impl<'a> DataView<'a> {
     }
 
     /// Returns the mark that a node has reported for a source, or `None` if it is unknown.
-    fn mark(&self, node: NodeId, source: &str) -> Option<DataMark> {
+    pub(super) fn mark(&self, node: NodeId, source: &str) -> Option<DataMark> {
         mark_on(self.state.node(node)?, source)
     }
 

@@ -201,7 +201,7 @@ fn template(state: &State, service: &Service, spec_version: u64) -> Option<pb::T
     for (label, holds) in [
         (JOB_LABEL, service.spec.mode.is_job()),
         (REPLICAS_LABEL, matches!(service.spec.mode, Mode::Replicated { replicas: 2.. })),
-        (LONG_GRACE_LABEL, service.longest_grace(&revision.task) > revision.task.container.stop_grace),
+        (LONG_GRACE_LABEL, service.grants_long_grace(&revision.task)),
     ] {
         match holds {
             true => service_labels.insert(label.to_owned(), String::new()),

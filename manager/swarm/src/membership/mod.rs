@@ -45,6 +45,7 @@ pub mod error;
 pub mod feature_level;
 pub mod former_managers;
 pub mod plan;
+mod reboots;
 pub mod record;
 pub mod recovery;
 pub mod run;

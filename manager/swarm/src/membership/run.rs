@@ -3,15 +3,18 @@
 pub mod feature_level;
 pub mod former_managers;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_proto::model::reboot::{RebootMark, RebootStage};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::plan::{MembershipPlan, MembershipStep, plan};
+use super::reboots::after_reboot;
 use super::unconnected::UnconnectedNodes;
-use skep_manager_state::store::{Change, Store, Topics, Transaction};
+use skep_manager_state::store::{Change, ChangedObjects, Store, Topics, Transaction};
 use skep_manager_state::sys;
 use skep_manager_state::sys::Consensus;
 
@@ -84,6 +87,35 @@ async fn apply_step(store: &Store, consensus: &dyn Consensus, step: MembershipSt
             written.map(drop).map_err(|error| tracing::debug!(%error, "the role of a node was not written"))
         }
     }
+}
+
+/// Ends the drains of the nodes that have rebooted, until `stop` is cancelled.
+pub async fn end_reboots(store: Store, stop: CancellationToken) {
+    let mut subscription = store.subscribe_to(Topics { nodes: true, ..Topics::NONE });
+    let watching = async {
+        let (led_since, mut away) = (sys::now(), BTreeSet::new());
+        let mut changed = ChangedObjects { all: true, ..ChangedObjects::default() };
+        loop {
+            let transactions = {
+                let (state, at) = (store.read(), sys::now());
+                away.extend(changed.all.then(|| state.nodes().map(|node| node.id)).into_iter().flatten());
+                away.extend(changed.nodes.iter().copied());
+                let is_away = |mark: RebootMark| matches!(mark.stage, RebootStage::Away { .. });
+                away.retain(|id| state.node(*id).and_then(|node| RebootMark::of(&node.spec)).is_some_and(is_away));
+                let changes = away.iter().filter_map(|id| after_reboot(state.node(*id)?, led_since, at));
+                Vec::from_iter(changes.map(|change| Transaction { changes: vec![change], at }))
+            };
+            if !transactions.is_empty() && store.propose_all(transactions).await.is_err() {
+                sleep(Duration::from_secs(1)).await;
+            }
+            changed = tokio::select! {
+                biased;
+                changed = subscription.changed() => changed,
+                () = sleep(Duration::from_secs(1)), if !away.is_empty() => ChangedObjects::default(),
+            };
+        }
+    };
+    stop.run_until_cancelled(watching).await;
 }
 
 /// Removes nodes that never connected, until `stop` is cancelled.

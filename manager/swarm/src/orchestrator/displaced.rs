@@ -14,10 +14,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_proto::model::{DesiredState, Moment, NodeId, Slot, Task, TaskState, UpdateState};
+use skep_proto::model::{DesiredState, Mode, Moment, NodeId, Slot, Task, TaskState, UpdateState};
 
-use super::view::{NodeFit, PlannerView, SlotTasks};
-use super::{monitor, room, update};
+use super::{monitor, update};
+use crate::successors::places;
+use crate::successors::view::{NodeFit, PlannerView, SlotTasks};
 
 /// Returns the displaced slots among `unplaced`. Each slot in `unplaced` has a newest task that
 /// fits on no node. Such a slot is displaced if the update did not cause this lack of capacity.
@@ -37,8 +38,26 @@ fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arriva
     let may_have_run = |task: &&&Task| task.status.running_since.is_some() || task.status.state == TaskState::Orphaned;
     let last = earlier().find(may_have_run).or(earlier().next());
     let Some(last) = last else { return head.replaces.is_none() };
-    let is_lost = || last.desired.is_live() || was_moved(view, last) || room::fits_in_place_of(view, head, last);
+    let is_lost = || last.desired.is_live() || was_moved(view, last) || places::fits_in_place_of(view, head, last);
     (lost_its_node(view, last) && is_lost()) || arrivals.has_taken_room_of(view, last)
+}
+
+/// Returns how many of these slots wait for a node, through no fault of the update. `serving` is the number of slots that run.
+pub(super) fn absent(view: &PlannerView<'_>, unplaced: &[&SlotTasks<'_>], serving: usize) -> usize {
+    let unplaced =
+        Vec::from_iter(unplaced.iter().copied().filter(|tasks| places::lacks_node(view, tasks, serving > 0)));
+    // Slots take each other's nodes during an update, so their number says more than their histories.
+    let is_whole = update::under_way(view).is_some_and(|it| it.replaces && serving >= it.running as usize);
+    if is_whole { unplaced.len() } else { among(view, &unplaced).len() }
+}
+
+/// Returns the number of replicas before the update. Further ones must find a node.
+pub(super) fn replicas_before(view: &PlannerView<'_>) -> usize {
+    let before = view.service.last_good_version().and_then(|version| view.service.past_spec(version));
+    match before.map(|spec| spec.mode) {
+        Some(Mode::Replicated { replicas }) => usize::try_from(replicas).unwrap_or(usize::MAX),
+        _ => 0,
+    }
 }
 
 /// Returns whether the current update has stopped the running task of a slot, and the new spec does

@@ -3,38 +3,39 @@
 //!
 //! **Start first.** The replacement is created immediately, and the old task continues until the
 //! replacement runs. In three cases, the old task stops before the replacement runs:
-//! - the replacement has found no node within [`PLACEMENT_TIME_MAX`], because every other node
+//! - the replacement has found no node within `PLACEMENT_TIME_MAX`, because every other node
 //!   lacks resources or ports;
 //! - an earlier replacement has failed;
 //! - two tasks must not run at the same time in a slot. This applies to single-writer tasks, and to
 //!   tasks that mount anything writable, unless their update order is `start-first`. It always
 //!   applies to a task whose local volume is still empty, because a first write would bind the slot.
 //!
+//! **Order.** A task that stops first waits until its next node has the images ([`crate::successors::images`]). A task that no
+//! other node can take stops last, and so does the task of a global service.
+//!
 //! **Minimum running tasks.** An old task may stop before its replacement runs, but only if the
 //! service keeps its minimum number of running tasks. To check this, each plan counts the running
 //! tasks and subtracts the tasks that the plan stops. If a replacement fails and the old task may
 //! not stop, another replacement is created after the restart delay.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::data::DataBindings;
-use crate::data::FirstWrites;
-use crate::data::SharedDatabases;
-use skep_proto::model::{DesiredState, Mode, Moment, Task, TaskState};
+use skep_proto::model::{Availability, DesiredState, Mode, Moment, Service, Task, TaskState};
 
 use super::plan::{AllowedStops, PlanDraft, SuccessorOptions, stop_task};
-use super::view::{NodeFit, PlannerView, SlotTasks};
-use super::{monitor, restart, room};
-use skep_manager_state::store::Change;
-
-/// How long a replacement may wait for a node. After this time, the orchestrator checks whether the
-/// replacement fits on any node. If it fits nowhere, the old task may stop first. Two seconds are
-/// enough, because the scheduler assigns thousands of tasks a second. Only an election or a slow
-/// commit delays the scheduler this long.
-pub const PLACEMENT_TIME_MAX: Duration = Duration::from_secs(2);
+use super::{monitor, restart};
+use crate::successors::order::{is_exclusive, last_failed_replacement};
+use crate::successors::places;
+use crate::successors::view::{NodeFit, PlannerView, SlotTasks};
+use skep_manager_state::store::{Change, ImageSupply};
 
 /// Minimum delay before a failed replacement is retried, even if the restart delay is shorter.
 const AGAIN_MIN: Duration = Duration::from_secs(1);
+
+/// Interval at which a task that stops last looks at the others. Their changes wake only their own services.
+const OTHERS_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns how many running tasks the plan may stop before their replacements run.
 pub(super) fn allowed_stops<'a>(
@@ -83,6 +84,9 @@ pub(super) fn relocate(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Tas
         return start_first(view, tasks, head, draft);
     }
     if runs {
+        if !may_stop_now(view, head, draft) {
+            return false;
+        }
         draft.count_stop();
     }
     let stop = stop_task(head, DesiredState::Shutdown);
@@ -91,6 +95,39 @@ pub(super) fn relocate(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, head: &Tas
         format!("{:?}: task {} leaves its drained node", head.slot, head.id)
     });
     true
+}
+
+/// Returns whether a running task may stop on its drained node before a successor runs. A task that can move waits for the
+/// images on its next node, and any other one for the tasks that can move.
+fn may_stop_now(view: &PlannerView<'_>, task: &Task, draft: &mut PlanDraft) -> bool {
+    if places::other_places(view, task).next().is_some() {
+        return *view.supply() == ImageSupply::Ready;
+    }
+    !awaits_others(view, task, draft)
+}
+
+/// Returns whether tasks of other services still move away from the node of a task. They may need it until their successors run.
+pub(super) fn awaits_others(view: &PlannerView<'_>, task: &Task, draft: &mut PlanDraft) -> bool {
+    let Some(node) = view.node_of(task).filter(|node| node.spec.availability == Availability::Drain) else {
+        return false;
+    };
+    let moves = |other: &Task| {
+        let is_replicated = |service: &&Arc<Service>| matches!(service.spec.mode, Mode::Replicated { .. });
+        let Some(service) = view.state.service(other.service).filter(is_replicated) else { return false };
+        let is_placed = |next: &Task| next.is_live() && next.holds_resources() && next.node != Some(node.id);
+        let mut placed = view.state.slot(other.service, other.slot).filter(|next| is_placed(next));
+        if other.status.state != TaskState::Running {
+            return placed.any(|next| next.replaces == Some(other.id) && next.status.state < TaskState::Running);
+        }
+        let its_view = PlannerView::new(view.state, service, view.now, view.led_since);
+        placed.next().is_some() || (other.is_live() && places::other_places(&its_view, other).next().is_some())
+    };
+    let mut others = view.state.tasks_on(node.id).filter(|other| other.service != task.service);
+    let waits = node.has_contact() && others.any(moves);
+    if waits {
+        draft.wake_at(view.now + OTHERS_CHECK_INTERVAL);
+    }
+    waits
 }
 
 /// Creates the replacement while the old task is still running. If an earlier replacement has
@@ -170,6 +207,9 @@ pub(super) fn stop_without_replacement(
     if view.state.away_host(old).is_some() || !should_stop_old(view, tasks, (old, head), draft) || !draft.may_stop() {
         return false;
     }
+    if head.status.state == TaskState::Pending && !is_exclusive(view, old) && awaits_others(view, old, draft) {
+        return false;
+    }
     draft.count_stop();
     let changes: Vec<Change> = stop_task(old, DesiredState::Shutdown).into_iter().collect();
     draft.add_atomic(changes, || format!("{:?}: task {} stops, its replacement does not run yet", tasks.slot, old.id));
@@ -183,8 +223,11 @@ fn should_stop_old(
     (old, head): (&Task, &Task),
     draft: &mut PlanDraft,
 ) -> bool {
-    if is_exclusive(view, old) || last_failed_replacement(tasks, old).is_some() {
+    if is_exclusive(view, old) {
         return true;
+    }
+    if last_failed_replacement(tasks, old).is_some() {
+        return *view.supply() == ImageSupply::Ready;
     }
     if head.status.state != TaskState::Pending {
         return false;
@@ -193,26 +236,10 @@ fn should_stop_old(
     if let Some(at) = due {
         draft.wake_at(at);
     }
-    due.is_none() && !room::has_room(view, head)
-}
-
-/// Returns whether this task and its replacement must not run at the same time, because one of them
-/// is configured as a single writer or may write the files of the other one.
-fn is_exclusive(view: &PlannerView<'_>, task: &Task) -> bool {
-    let (service, current) = (view.service, view.service.current().as_ref());
-    let writes = view.revision(task).into_iter().chain([current]).any(|it| service.moves_stop_first(&it.task));
-    let is_single = view.state.is_single_writer(task) || current.task.is_single_writer();
-    writes || is_single || view.state.unbound_copy(task).is_some()
+    due.is_none() && !places::has_room(view, head)
 }
 
 /// Returns whether the task is still running on a drained node.
 pub(super) fn runs_on_drained_node(view: &PlannerView<'_>, task: &Task) -> bool {
     task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Drained
-}
-
-/// Returns the newest replacement of `old` that has ended by itself, without a request to stop.
-fn last_failed_replacement<'a>(tasks: &SlotTasks<'a>, old: &Task) -> Option<&'a Task> {
-    let newer = tasks.all.iter().rev().copied().take_while(|task| task.id != old.id);
-    let mut ended = newer.filter(|task| task.status.state.has_ended_by_itself());
-    ended.next()
 }

@@ -23,16 +23,21 @@
 //! **Failed requests** count like a failed task, whatever the limit of failed slots. They also fail
 //! an update that changes only routes.
 //!
+//! **A failed pull** pauses or rolls back the update before a task has stopped.
+//!
 //! [`SlotFailures`]: skep_proto::model::SlotFailures
 
-use skep_proto::model::{FailureAction, FailureEvidence, TaskFailure, TaskState, UpdateState, UpdateStatus};
+use skep_proto::model::{
+    FailureAction, FailureEvidence, Service, Task, TaskFailure, TaskState, UpdateState, UpdateStatus,
+};
 
 use super::plan::PlanDraft;
 use super::update::{set_status, under_way};
-use super::view::{PlannerView, SlotTasks};
 use super::{displaced, monitor};
+use crate::late_crashes;
+use crate::successors::view::{NodeFit, PlannerView, SlotTasks};
 use crate::updates::{ReleaseGate, fallback_spec};
-use skep_manager_state::store::Change;
+use skep_manager_state::store::{Change, ImageSupply};
 
 /// Records the failure of a new task, or pauses or rolls back the update. Returns `true` if a
 /// change was added to the plan. The caller must then add no other change.
@@ -47,11 +52,16 @@ pub(super) fn react(view: &PlannerView<'_>, slots: &[SlotTasks<'_>], draft: &mut
             (set_status(view, UpdateStatus { message, failure: Some(failure.clone()), ..begun }), failure)
         }),
     };
-    let decision = judge_requests(view, slots).or(decision);
+    let decision = judge_requests(view, slots).or(decision).or_else(|| judge_images(view, slots));
+    let decision = decision.or_else(|| judge_late_crashes(view));
+    if decision.is_none() {
+        let noted = late_crashes::history_change(view.state, view.service, view.now);
+        draft.add_atomic(Vec::from_iter(noted), || "the history notes whether the version only crashes".to_owned());
+    }
     let Some((change, failure)) = decision else { return status.is_none() && begin_retries(view, slots, draft) };
     draft.add_atomic(vec![change], || match failure.evidence() {
         FailureEvidence::Task => format!("task {} has failed: {}", failure.task, failure.reason),
-        FailureEvidence::Requests => failure.reason.clone(),
+        FailureEvidence::Requests | FailureEvidence::Image => failure.reason.clone(),
     });
     true
 }
@@ -68,8 +78,7 @@ fn judge_requests(view: &PlannerView<'_>, slots: &[SlotTasks<'_>]) -> Option<(Ch
     let failed = UpdateStatus { message: reason.clone(), failure: Some(failure.clone()), ..begun };
     let change = match fallback_spec(service) {
         Some((to, _)) if service.rollout().failure_action == FailureAction::Rollback => {
-            let cause = Some(failure.clone());
-            Change::RollbackService { service: service.id, if_version: service.meta.version, to, cause }
+            rollback_to(service, to, &failure)
         }
         None if !failed.replaces => set_status(view, failed),
         _ => {
@@ -78,6 +87,44 @@ fn judge_requests(view: &PlannerView<'_>, slots: &[SlotTasks<'_>]) -> Option<(Ch
         }
     };
     Some((change, failure))
+}
+
+/// Returns the change that ends an update for which a node cannot get an image. No action lets it continue, because
+/// it would stop a task that has no successor.
+fn judge_images(view: &PlannerView<'_>, slots: &[SlotTasks<'_>]) -> Option<(Change, TaskFailure)> {
+    let (service, status) = (view.service, under_way(view)?);
+    let ImageSupply::Failed(node, reason) = view.supply() else { return None };
+    let waits = |task: &&Task| view.is_outdated(task) && view.node_fit(task) == NodeFit::Suitable;
+    let mut old = slots.iter().flat_map(SlotTasks::wanted).filter(waits).collect::<Vec<_>>();
+    old.sort_by_key(|task| task.node != Some(*node));
+    let failure = TaskFailure::of_image(old.first()?.slot, reason.clone());
+    let change = match fallback_spec(service).filter(|_| status.rollback.is_none()) {
+        Some((to, _)) if service.rollout().failure_action == FailureAction::Rollback => {
+            rollback_to(service, to, &failure)
+        }
+        _ => {
+            let (message, failure) = (format!("{} paused due to a failed pull", name(status)), Some(failure.clone()));
+            set_status(view, UpdateStatus { state: UpdateState::Paused, message, failure, ..status.clone() })
+        }
+    };
+    Some((change, failure))
+}
+
+/// Returns the rollback of a completed update whose tasks have begun to crash. A stack rolls back as a whole.
+fn judge_late_crashes(view: &PlannerView<'_>) -> Option<(Change, TaskFailure)> {
+    let (state, service) = (view.state, view.service);
+    if service.spec.update.failure_action != FailureAction::Rollback {
+        return None;
+    }
+    let failure = late_crashes::failure_of(late_crashes::after_release(state, service, view.now)?);
+    let to = service.spec_version - 1;
+    let is_deployed = late_crashes::is_from_last_deploy(state, service);
+    (!is_deployed && !service.has_failed_version(to)).then(|| (rollback_to(service, to, &failure), failure))
+}
+
+fn rollback_to(service: &Service, to: u64, failure: &TaskFailure) -> Change {
+    let (if_version, cause) = (service.meta.version, Some(failure.clone()));
+    Change::RollbackService { service: service.id, if_version, to, cause, keeps_replicas: false }
 }
 
 /// Returns whether failed requests have paused an update that replaces tasks. All its slots then return to
@@ -129,10 +176,7 @@ fn judge_update(
             let message = format!("{what} in progress, although task {} has failed", failure.task);
             status.failure.is_none().then(|| recorded(UpdateState::Updating, message))?
         }
-        (FailureAction::Rollback, Some(to)) => {
-            let (service, if_version) = (view.service.id, view.service.meta.version);
-            Change::RollbackService { service, if_version, to, cause: Some(failure.clone()) }
-        }
+        (FailureAction::Rollback, Some(to)) => rollback_to(view.service, to, &failure),
         _ => recorded(
             UpdateState::Paused,
             format!("{what} paused due to failure or early termination of task {}", failure.task),

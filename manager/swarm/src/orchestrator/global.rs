@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use crate::fit::NodeFit;
-use skep_proto::model::{Availability, DesiredState, Node, NodeId, NodeState, Slot, TaskState};
+use skep_proto::model::{Availability, DesiredState, Node, NodeId, NodeState, Slot, Task, TaskState};
 
 use super::plan::{PlanDraft, stop_task};
 use super::slot::{self, SlotPhase};
-use super::view::{PlannerView, SlotTasks};
-use super::{failure, reaper, update};
+use super::{drain, failure, reaper, update};
+use crate::successors::view::{PlannerView, SlotTasks};
 use skep_manager_state::store::Change;
 
 /// Whether a global service must have a task on a node.
@@ -64,6 +64,7 @@ fn reconcile_slot<'a>(
     let acted = match eligibility {
         Eligibility::Eligible => view.may_create() && slot::reconcile(view, tasks, draft),
         Eligibility::Unavailable => false,
+        Eligibility::Ineligible if tasks.wanted().any(|task| stops_last(view, task, draft)) => false,
         Eligibility::Ineligible => stop(tasks, node.is_some(), draft),
     };
     if acted {
@@ -81,6 +82,10 @@ fn reconcile_slot<'a>(
         rollout.add_changing(view, tasks);
     }
     phase
+}
+
+fn stops_last(view: &PlannerView<'_>, task: &Task, draft: &mut PlanDraft) -> bool {
+    task.status.state == TaskState::Running && drain::awaits_others(view, task, draft)
 }
 
 /// Returns whether the slot of a disconnected node counts towards the update parallelism. It counts

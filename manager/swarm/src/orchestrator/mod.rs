@@ -55,10 +55,8 @@ mod slot;
 #[cfg(test)]
 mod tests;
 mod update;
-mod view;
 mod work_queue;
 
-pub use drain::PLACEMENT_TIME_MAX;
 pub use plan::{CHANGES_MAX, PROPOSED_MAX, REASONS_MAX, TaskPlan, plan};
 pub use plan::{LeaderMemory, plan_as_leader};
 pub use planner::{PlannedService, Planner, PlanningRound, RETRY_AFTER, TransactionBatch};

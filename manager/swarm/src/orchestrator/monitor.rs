@@ -5,6 +5,9 @@
 //! spec. A new leader restarts the monitor time of all tasks, because a task may have ended while
 //! there was no leader. In the code, this time is also called the *trial*.
 //!
+//! **Once for each spec.** After one task has passed, the spec is *proven*, and further slots wait only until their
+//! tasks are ready. A monitor time that a user has written applies to each task.
+//!
 //! **Failure.** A task of the newest spec fails if it ends within its monitor time or the update
 //! delay. It also fails if it ends later with an error and is not restarted, or if its slot keeps an
 //! unfinished rollout from ending ([`keeps_ending`]). There are three exceptions. A task does not
@@ -27,14 +30,15 @@ use crate::data::SharedDatabases;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::stop::stop_time_max;
 use skep_proto::model::{
-    Availability, DesiredState, Mode, Moment, Node, NodeId, NodeState, Protocol, RestartCondition, Slot, Task,
-    TaskFailure, TaskState, UpdateState,
+    Availability, DesiredState, Mode, Moment, Node, NodeId, NodeState, Protocol, RestartCondition, Slot, SpecOutcome,
+    Task, TaskFailure, TaskState, UpdateState,
 };
 
 use super::restart;
 use super::slot::STOP_MARGIN;
 use super::update::under_way;
-use super::view::{NodeFit, PlannerView, SlotTasks};
+use crate::late_crashes::has_only_crashed;
+use crate::successors::view::{NodeFit, PlannerView, SlotTasks};
 
 /// A slot's task counts as failed once it was rejected this many times. Two would be too few,
 /// because an image can be missing on two nodes and exist on a third.
@@ -44,15 +48,51 @@ const REFUSALS_MAX: usize = 3;
 /// the services that have tasks on it.
 pub(super) const AWAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// An update with a proven spec still watches its last task for this time. So it sees a program that ends at once.
+const LAST_LOOK: Duration = Duration::from_secs(1);
+
 /// Returns when an update stops monitoring this running task for failures, or `None` if that time
 /// has passed.
 pub(super) fn end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
+    end_after(view, task, view.service.rollout().monitor)
+}
+
+fn end_after(view: &PlannerView<'_>, task: &Task, time: Duration) -> Option<Moment> {
     let since = task.status.running_since.unwrap_or(task.status.applied_at);
     // If the start time is in the future, it came from an earlier leader whose clock was fast. Use
     // the current leader's election time instead.
     let since = if view.is_in_future(since) { view.led_since } else { since.max(view.led_since) };
-    let end = since + view.service.rollout().monitor;
+    let end = since + time;
     (end > view.now).then_some(end)
+}
+
+/// Like [`end`], but a task of a proven spec has no trial.
+pub(super) fn trial_end(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
+    end(view, task).filter(|_| !is_proven(view))
+}
+
+/// Returns the time before which no update with this running task completes.
+pub(super) fn last_look(view: &PlannerView<'_>, task: &Task) -> Option<Moment> {
+    end_after(view, task, LAST_LOOK.min(view.service.rollout().monitor))
+}
+
+/// Returns whether a task of the newest spec has passed the monitor time, now or in an earlier update.
+fn is_proven(view: &PlannerView<'_>) -> bool {
+    let service = view.service;
+    let has_passed = |task: &Task| {
+        let runs = task.is_live() && task.status.state == TaskState::Running && view.node_fit(task) != NodeFit::Lost;
+        runs && end(view, task).is_none() && !view.is_outdated(task)
+    };
+    *view.is_proven.get_or_init(|| {
+        let last_use = service.history.past.iter().rfind(|it| {
+            it.outcome != SpecOutcome::Unfinished
+                && (&it.spec.task, &it.spec.ports) == (&service.spec.task, &service.spec.ports)
+        });
+        !service.has_written_monitor()
+            && (last_use.is_some_and(|it| {
+                it.outcome == SpecOutcome::Completed && !has_only_crashed(view.state, service, it.spec_version)
+            }) || view.state.tasks_of(service.id).any(has_passed))
+    })
 }
 
 /// Returns the time when the old task may stop in a `start-first` update, or `None` if it may stop
@@ -65,7 +105,7 @@ pub(super) fn old_task_stop_time(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, 
     }
     old_beside(view, tasks, new).filter(|old| !view.state.is_single_writer(old))?;
     let waits = || view.gate.doubts_new_version() || view.state.away_router(view.service).is_some();
-    end(view, new).or_else(|| waits().then(|| view.now + AWAY_CHECK_INTERVAL))
+    trial_end(view, new).or_else(|| waits().then(|| view.now + AWAY_CHECK_INTERVAL))
 }
 
 /// Returns the slot's outdated task, other than `new`, if it is still running on a suitable node.

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use skep_proto::model::{DesiredState, Moment, Seed, Service, ServiceId, Slot, Task, TaskId, TaskState, TaskStatus};
 
-use super::view::PlannerView;
 use super::{global, job, reaper, replicated};
 use crate::platform::{NoPlatform, PlatformRules};
-use skep_manager_state::store::{Change, State, Transaction};
+use crate::successors::view::PlannerView;
+use skep_manager_state::store::{Change, Fetches, State, Transaction};
 
 /// Maximum number of changes in one proposal. Applying a change takes about a microsecond, so
 /// readers wait for a few milliseconds at most.
@@ -46,6 +46,8 @@ pub struct LeaderMemory<'a> {
     pub node_arrived_at: Moment,
     /// They say whether an update may go on.
     pub rules: &'a dyn PlatformRules,
+    /// The images that nodes fetch. With `None`, no task waits for them.
+    pub fetches: Option<&'a Fetches>,
 }
 
 /// Plans which tasks of a service to create, stop and delete. The plan is empty if the service does
@@ -53,7 +55,7 @@ pub struct LeaderMemory<'a> {
 /// this manager became the leader.
 #[must_use]
 pub fn plan(state: &State, service: ServiceId, (now, led_since): (Moment, Moment), seed: Seed) -> TaskPlan {
-    let leader = LeaderMemory { led_since, node_arrived_at: Moment(0), rules: &NoPlatform };
+    let leader = LeaderMemory { led_since, node_arrived_at: Moment(0), rules: &NoPlatform, fetches: None };
     plan_as_leader(state, service, now, leader, seed)
 }
 
@@ -71,6 +73,7 @@ pub fn plan_as_leader(
     let mut view = PlannerView::new(state, service, now, leader.led_since);
     view.node_arrived_at = leader.node_arrived_at;
     view.gate = leader.rules.gate(state, service);
+    view.fetches = leader.fetches;
     let mut draft = PlanDraft::new(now, seed);
     if service.removing {
         reaper::remove_service(&view, &mut draft);

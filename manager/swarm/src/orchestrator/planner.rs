@@ -12,9 +12,9 @@ use skep_proto::model::{Moment, NodeId, Seed, ServiceId};
 
 use super::plan::{LeaderMemory, PROPOSED_MAX, TaskPlan, plan_as_leader};
 use super::reaper::plan_nodes;
-use super::view::CLOCK_TOLERANCE;
 use super::work_queue::WorkQueue;
 use crate::platform::{RulesChange, SharedRules};
+use crate::successors::view::CLOCK_TOLERANCE;
 use skep_manager_state::store::{
     Change, ChangedObjects, FULL_DISK_RETRY, Refusal, State, Transaction, TransactionResult,
 };
@@ -42,6 +42,8 @@ pub struct Planner {
     /// the next leader does not need it.
     node_arrived_at: Moment,
     rules: SharedRules,
+    /// The images that nodes fetch, if this leader orders that.
+    pub(super) fetches: Option<std::sync::Arc<skep_manager_state::store::Fetches>>,
 }
 
 /// The changes that the planner has collected in one round.
@@ -117,7 +119,7 @@ impl Planner {
     /// long, if that check is due.
     pub fn begin_round(&mut self, state: &State, now: Moment, seed: Seed) -> PlanningRound {
         if self.is_clock_set_back(now) {
-            *self = Self { rules: self.rules.clone(), ..Self::default() };
+            *self = Self { rules: self.rules.clone(), fetches: self.fetches.take(), ..Self::default() };
         }
         self.last_round_at = self.last_round_at.max(now);
         self.led_since.get_or_insert(now);
@@ -149,6 +151,7 @@ impl Planner {
             led_since: self.led_since.unwrap_or(now),
             node_arrived_at: self.node_arrived_at,
             rules: &*self.rules,
+            fetches: self.fetches.as_deref(),
         };
         let mut plan = plan_as_leader(state, service, now, leader, seed);
         if let Some(at) = plan.wake_at {

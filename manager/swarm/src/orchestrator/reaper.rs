@@ -10,8 +10,8 @@ use skep_proto::model::{ClusterSpec, DesiredState, Moment, Node, NodeState, Seed
 
 use super::plan::{PROPOSED_MAX, PlanDraft, TaskPlan};
 use super::slot::{self, SlotPhase};
-use super::view::{PlannerView, SlotTasks};
 use super::{displaced, monitor};
+use crate::successors::view::{PlannerView, SlotTasks};
 use skep_manager_state::store::{Change, ObservedStatus, State};
 
 /// How long a node may be down before its tasks are marked as orphaned. Until then, the tasks keep

@@ -6,19 +6,20 @@
 //! is deleted.
 //!
 //! The exception is a service whose tasks must stop first, because they write files. Its old task
-//! stops as soon as the new one has a node. The usual rules then start the new task, and this module
+//! stops as soon as the new one has a node with its images. The usual rules then start the new task, and this module
 //! only records the result.
 
 use std::time::Duration;
 
 use skep_proto::model::{DesiredState, Moment, MoveStatus, Task, TaskState};
 
+use super::monitor;
 use super::plan::{CHANGES_MAX, PlanDraft, stop_task};
-use super::view::{NodeFit, PlannerView, SlotTasks};
-use super::{monitor, room};
 use crate::balance;
 use crate::data::FirstWrites;
-use skep_manager_state::store::Change;
+use crate::successors::places;
+use crate::successors::view::{NodeFit, PlannerView, SlotTasks};
+use skep_manager_state::store::{Change, ImageSupply};
 
 /// A move is cancelled if its new task is not running after this time. The time is sufficient to
 /// pull a large image.
@@ -76,11 +77,12 @@ pub(super) fn reconcile(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &m
         Some(_) if stops_first && !draft.may_stop() => {
             Some("the old task must stop first, but --min-available forbids that".to_owned())
         }
+        Some(_) if stops_first && let ImageSupply::Failed(_, why) = view.supply() => Some(why.clone()),
         Some(_) => failure(view, new, draft),
     };
     if let Some(error) = failure {
         give_up(view, new, error, draft);
-    } else if stops_first && new.holds_resources() {
+    } else if stops_first && new.holds_resources() && *view.supply() == ImageSupply::Ready {
         draft.count_stop();
         let changes = old.and_then(|old| stop_task(old, DesiredState::Shutdown)).into_iter().collect();
         draft.add_atomic(changes, || format!("{:?}: the old task stops before task {} starts", tasks.slot, new.id));
@@ -153,7 +155,7 @@ fn failure(view: &PlannerView<'_>, new: &Task, draft: &mut PlanDraft) -> Option<
         _ if view.is_outdated(new) => "is outdated, because the service has changed".to_owned(),
         _ if view.node_fit(new) != NodeFit::Suitable => "has lost its node".to_owned(),
         TaskState::Running => return None,
-        TaskState::Pending if placement_due.is_none() && !room::has_room(view, new) => "has no room".to_owned(),
+        TaskState::Pending if placement_due.is_none() && !places::has_room(view, new) => "has no room".to_owned(),
         _ if deadline <= view.now => format!("has not started within {} minutes", START_TIME_MAX.as_secs() / 60),
         _ => {
             draft.wake_at(placement_due.unwrap_or(deadline));

@@ -7,11 +7,11 @@ use skep_proto::model::{DesiredState, Mode, NodeId, Revision, Slot, Task, TaskSt
 
 use super::plan::{PlanDraft, stop_task};
 use super::slot::{self, SlotPhase};
-use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{drain, failure, reaper, rebalance, update};
 use crate::data::DataIdentities;
 use crate::data::FirstWrites;
 use crate::data::image_volumes::has_image_volume_of;
+use crate::successors::view::{NodeFit, PlannerView, SlotTasks};
 use skep_manager_state::store::{Change, ObservedStatus, State};
 
 /// Plans a replicated service. Returns `None` if the service is not replicated.

@@ -18,7 +18,7 @@ use skep_proto::model::rollout::BACKOFF_RESET_AFTER;
 use skep_proto::model::{Moment, RestartCondition, RestartPolicy, SlotFailures, Task, TaskState};
 
 use super::plan::SuccessorOptions;
-use super::view::PlannerView;
+use crate::successors::view::PlannerView;
 
 /// The decision about a task that ended.
 #[derive(Debug)]

@@ -69,6 +69,7 @@ async fn run_round(store: &Store, planner: &mut Planner, clock: &mut PlanningClo
 /// Plans one round. Locks the state separately for each service, so that writers wait for at most
 /// one plan.
 async fn plan_round(store: &Store, planner: &mut Planner, clock: &mut PlanningClock) -> Vec<TransactionBatch> {
+    planner.fetches = Some(std::sync::Arc::clone(&store.leader_state().fetches));
     let mut round = planner.begin_round(&store.read(), clock.now(), seed());
     let mut timer = StepTimer::start();
     let mut busy = Duration::ZERO;

@@ -29,8 +29,8 @@ use skep_proto::model::{DesiredState, Moment, Slot, Task, TaskState};
 use super::plan::{PlanDraft, SuccessorOptions, stop_task};
 use super::restart::{self, RestartDecision};
 use super::update::under_way;
-use super::view::{NodeFit, PlannerView, SlotTasks};
 use super::{drain, failure, monitor, room};
+use crate::successors::view::{NodeFit, PlannerView, SlotTasks};
 use skep_manager_state::store::Change;
 
 /// Extra time to wait for an old task after its time to stop. The margin allows for a lost

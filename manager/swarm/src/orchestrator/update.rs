@@ -4,8 +4,8 @@
 //! slot, so a new leader continues where the old leader stopped.
 //!
 //! **Places.** An update has `parallelism` places, which work like the permits of a semaphore. A
-//! slot takes a place when its old task is stopped. It releases the place when its new task has run
-//! for the monitor time ([`monitor`]) and the update delay is over. The update status stores how
+//! slot takes a place when its old task is stopped. It releases the place when its new task has passed
+//! its trial ([`monitor`]) and the update delay is over. The update status stores how
 //! many slots were running when the update started. If fewer are running now, each missing slot
 //! also takes a place. So if the new tasks do not run, the update stops at most `parallelism` old
 //! tasks. The exception is a slot whose task was stopped by a move or a node failure, not by the
@@ -21,6 +21,10 @@
 //! **Slots on a node whose daemon is away** wait, without a place, until the node is back or down.
 //! If this node shares a network with the service, all running slots wait.
 //!
+//! **Images.** The update stops no task first before the nodes have the new images ([`images`]).
+//!
+//! **Replicas without a node** do not keep the update from completing, if they had none before it.
+//!
 //! **Requests.** With routes, the update stops no task and does not complete until the leader's findings
 //! allow it (see `platform.rs`).
 //!
@@ -32,10 +36,10 @@ use skep_proto::model::{DesiredState, Moment, Task, TaskFailure, TaskState, Upda
 
 use super::plan::{PROPOSED_MAX, PlanDraft, REASONS_MAX, SuccessorOptions, stop_task};
 use super::slot::{SlotPhase, blockers};
-use super::view::{NodeFit, PlannerView, SlotTasks};
-use super::{displaced, drain, failure, monitor, room};
-use crate::data::ImageVolumes;
-use crate::data::SharedDatabases;
+use super::{displaced, drain, failure, monitor};
+use crate::successors::order::staying_task;
+use crate::successors::view::{PlannerView, SlotTasks};
+use crate::successors::{images, places};
 use crate::updates::{ReleaseGate, spec_in_force};
 use skep_manager_state::store::Change;
 
@@ -196,7 +200,7 @@ impl<'a> Rollout<'a> {
         // counted as running, the update would stop one task more than its parallelism allows.
         self.displaced = displaced::among(view, &self.overdue).len();
         self.running -= self.displaced;
-        let waits = |tasks: &SlotTasks<'_>| tasks.head().is_some_and(|head| room::will_get_node(view, tasks, head));
+        let waits = |tasks: &SlotTasks<'_>| tasks.head().is_some_and(|head| places::will_get_node(view, tasks, head));
         let before = self.unplaced.len();
         self.unplaced.retain(|tasks| !waits(tasks));
         self.starting += before - self.unplaced.len();
@@ -207,14 +211,29 @@ impl<'a> Rollout<'a> {
         self.stranded = self.unplaced.iter().filter(is_stranded).count();
     }
 
+    /// Lets the update complete without the replicas that had no node before it, and still have none.
+    fn excuse_absent(&mut self, view: &PlannerView<'_>) {
+        if self.unplaced.is_empty() && self.overdue.is_empty() {
+            return;
+        }
+        let serving = self.running - self.failed;
+        let (waiting, late) =
+            (displaced::absent(view, &self.unplaced, serving), displaced::absent(view, &self.overdue, serving));
+        if serving + waiting + late <= displaced::replicas_before(view) {
+            self.open -= waiting;
+            self.failed -= late;
+            self.failure.take_if(|_| self.failed == 0);
+        }
+    }
+
     fn wake_by(&mut self, at: Option<Moment>) {
         self.place_free_at = self.place_free_at.into_iter().chain(at).min();
     }
 
     fn add_settled(&mut self, view: &PlannerView<'_>, tasks: &SlotTasks<'_>, since: Moment) {
         let Some(head) = tasks.head() else { return };
-        let tried = monitor::end(view, head).max(monitor::old_task_stop_time(view, tasks, head));
-        self.monitor_ends_at = self.monitor_ends_at.max(tried);
+        let tried = monitor::trial_end(view, head).max(monitor::old_task_stop_time(view, tasks, head));
+        self.monitor_ends_at = self.monitor_ends_at.max(tried).max(monitor::last_look(view, head));
         let until = tried.max(delay_end(view, head, since));
         self.taken_places += usize::from(until.is_some());
         self.wake_by(until);
@@ -233,6 +252,7 @@ impl<'a> Rollout<'a> {
         }
         if self.outdated.is_empty() && self.idle.is_empty() {
             if !is_over {
+                self.excuse_absent(view);
                 self.complete(view, draft);
             }
             return;
@@ -254,6 +274,15 @@ impl<'a> Rollout<'a> {
             draft.wake_at(view.now + monitor::AWAY_CHECK_INTERVAL);
         }
         self.outdated.retain(|tasks| tasks.wanted().all(|task| view.state.away_host(task).is_none()));
+        let must_stop = |tasks: &&SlotTasks<'_>| staying_task(view, tasks).is_none();
+        if self.outdated.iter().any(must_stop) && !images::allows_update(view) {
+            self.outdated.retain(|tasks| !must_stop(tasks));
+            // The status tells clients that the update has begun.
+            draft.add_atomic(Vec::from_iter(opening.take()), || "the update waits for images".to_owned());
+            if draft.changes_update_status() {
+                return draft.wake_at(view.now);
+            }
+        }
         let places = self.free(view).min(STOPS_MAX);
         let next: Vec<_> =
             self.outdated.iter().filter(|tasks| keeps_minimum(view, tasks, draft)).take(places).collect();
@@ -402,14 +431,6 @@ fn keeps_minimum(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, draft: &mut Plan
     let may_stop = draft.may_stop_for_update();
     draft.count_stop();
     may_stop
-}
-
-/// Returns the old task of a slot that continues beside its replacement.
-fn staying_task<'a>(view: &PlannerView<'_>, tasks: &SlotTasks<'a>) -> Option<&'a Task> {
-    let runs = |task: &&Task| task.status.state == TaskState::Running && view.node_fit(task) == NodeFit::Suitable;
-    let stays = tasks.wanted().find(runs);
-    let stays = stays.filter(|task| view.service.rollout().start_first && !view.state.is_single_writer(task));
-    stays.filter(|task| !view.state.must_release_image_volume(view.service, task))
 }
 
 /// Returns the changes that update one slot. The changes stop the old tasks and create a new task,

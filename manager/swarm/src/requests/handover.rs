@@ -84,7 +84,7 @@ pub(crate) fn wait_reason(state: &State, task: &Task) -> Option<String> {
 
 impl<'a> Handover<'a> {
     /// Returns the node that gets the data.
-    pub(crate) fn node(self) -> NodeId {
+    pub fn node(self) -> NodeId {
         match self {
             Self::Move(it) => it.target,
             Self::Restore(job) => job.node_id(),

@@ -86,7 +86,23 @@ pub fn node<'a>(state: &'a State, word: &str) -> Result<&'a Node, LookupError> {
     if named.iter().any(|(_, node)| !node.has_left()) {
         named.retain(|(_, node)| !node.has_left());
     }
+    if let [_, _, ..] = named[..] {
+        let with_state = |(id, node): &(u128, &Node)| {
+            format!("{} is {}", to_text(*id), format!("{:?}", node.status.state).to_lowercase())
+        };
+        let candidates = Vec::from_iter(named.iter().take(NAMED_MAX).map(with_state)).join(", ");
+        return Err(LookupError::Ambiguous { kind: "node", word: word.to_owned(), candidates });
+    }
     only_match("node", word, if named.is_empty() { with_id_prefix(state, "node", word, all()) } else { named })
+}
+
+/// Like [`node`], but a hostname first means a node that has left. Its machine may have joined again.
+///
+/// # Errors
+/// If no node matches, or if several match.
+pub fn node_to_remove<'a>(state: &'a State, word: &str) -> Result<&'a Node, LookupError> {
+    let left = state.nodes().find(|node| node.has_left() && node.description.hostname.eq_ignore_ascii_case(word));
+    left.map_or_else(|| node(state, word), |node| Ok(node))
 }
 
 /// Finds an object of the given kind, such as a config or a secret, by id, name or id prefix.

@@ -58,7 +58,13 @@ pub enum RolloutError {
 pub fn rollback(service: &Service, to: Option<u64>) -> Result<Change, RolloutError> {
     let previous = service.previous_spec.as_ref().map(|_| service.spec_version - 1);
     let to = to.or(previous).ok_or_else(|| RolloutError::NoPreviousSpec(service.spec.name.to_string()))?;
-    Ok(Change::RollbackService { service: service.id, if_version: service.meta.version, to, cause: None })
+    Ok(Change::RollbackService {
+        service: service.id,
+        if_version: service.meta.version,
+        to,
+        cause: None,
+        keeps_replicas: false,
+    })
 }
 
 /// Returns the change, unless it is a rollback to a version that has failed.
@@ -83,19 +89,6 @@ pub fn differs_only_by_force(live: &ServiceSpec, wanted: &ServiceSpec) -> bool {
     let mut wanted = wanted.clone();
     wanted.task.force_update = live.task.force_update;
     *live == wanted
-}
-
-/// Returns a warning if the rollback that a service has just got undoes only a restart.
-pub fn undone_restart(service: &Service) -> Option<String> {
-    let is_same = |other: &ServiceSpec| differs_only_by_force(&service.spec, other);
-    let undone = service.spec_version - 1;
-    service.previous_spec.as_deref().filter(|spec| is_same(spec) && !service.has_failed_version(undone))?;
-    let mut earlier = service.history.past.iter().rev().filter(|it| !service.has_failed_version(it.spec_version));
-    let (version, name) = (earlier.find(|it| !is_same(&it.spec))?.spec_version, &service.spec.name);
-    Some(format!(
-        "this rollback changes no setting, because version {undone} was only a restart; `skep service rollback --to \
-         {version} {name}` undoes the change before it"
-    ))
 }
 
 /// Returns the change that pauses an update. New tasks that already exist are kept.

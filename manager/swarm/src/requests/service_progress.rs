@@ -24,8 +24,9 @@ pub use warnings::{affinity_warning, can_have_warnings, confinement_warning, spe
 use super::single_writer::wait_reason;
 use crate::data::warnings as data;
 use crate::fit::NodeFit;
+use crate::successors::places;
 use crate::waits::TaskWaits;
-use skep_manager_state::store::{LeaderState, State};
+use skep_manager_state::store::{ImageSet, ImageSupply, LeaderState, State};
 
 /// Maximum number of slots that are listed in a progress report. Most terminals cannot show more
 /// lines. The totals in the report include all slots.
@@ -71,12 +72,24 @@ pub fn service_progress(state: &State, leader_state: &LeaderState, id: ServiceId
     progress
 }
 
+/// Counts a service as converged if its missing replicas only wait for a node. Returns the warning for that.
+pub fn accept_absent_replicas(state: &State, service: &Service, progress: &mut pb::ServiceProgress) -> Option<String> {
+    if !places::lacks_only_nodes(state, service, progress) {
+        return None;
+    }
+    progress.converged = true;
+    let reason = skep_proto::verdict::service::reasons(progress).into_iter().next().unwrap_or_default();
+    Some(format!("service {} runs {} of {} replicas: {reason}", service.spec.name, progress.running, progress.desired))
+}
+
 /// Returns a message if a service of a stack has no tasks because of its `depends_on`.
 fn hold_reason(state: &State, service: &Service) -> Option<String> {
     let name = stack_of(&service.spec.labels).filter(|_| !service.removing)?;
     let dependencies = state.stack(name)?.1.dependencies_of(service.id)?;
     let others: Vec<&str> = dependencies.iter().map(|other| other.service.as_str()).collect();
-    Some(format!("stack {name} starts this service after {}; `skep stack deploy` can change that", others.join(", ")))
+    let is_deploying = state.stack(name)?.1.state() == Some(pb::StackState::Deploying);
+    let advice = if is_deploying { "" } else { "; `skep stack deploy` can change that" };
+    Some(format!("stack {name} starts this service after {}{advice}", others.join(", ")))
 }
 
 /// Returns the progress of a service that is not a job.
@@ -223,12 +236,28 @@ impl<'a> ServiceProgressBuilder<'a> {
         Some(format!("waits for node {}, whose daemon is away", node?.description.hostname))
     }
 
+    /// Returns a message if the update of a slot waits for an image.
+    fn fetch_reason(&self, task: &Task) -> Option<String> {
+        let service = self.state.service(task.service).filter(|_| task.is_live() && !self.is_current(task))?;
+        let mut fetches = self.leader_state.fetches.of(ImageSet::of(service.id, &service.spec.task.container));
+        let (node, _) = fetches.find(|(_, supply)| matches!(supply, ImageSupply::Fetching(_)))?;
+        Some(format!("runs until node {} has the new image", self.state.node(node)?.description.hostname))
+    }
+
+    /// Returns whether a task has no node only because its predecessor has not stopped yet.
+    fn awaits_predecessor(&self, task: &Task) -> bool {
+        let old = task.replaces.and_then(|id| self.state.task(id)).filter(|_| task.status.state == TaskState::Pending);
+        old.is_some_and(|old| old.holds_resources() && places::takes_place_of(self.state, task, old))
+    }
+
     fn slot_progress(&self, slot: Slot, task: &Task, slot_tasks: &[&Task]) -> pb::SlotProgress {
         let status = self.leader_state.status(task);
         let held = wait_reason(self.state, task).or_else(|| placement_reason(self.state, task));
         let held = held.or_else(|| retry_reason(self.state, task).filter(|_| status.error.is_empty()));
-        let (error, data_wait) = match held.or_else(|| self.away_reason(task, slot_tasks)) {
+        let held = held.or_else(|| self.away_reason(task, slot_tasks)).or_else(|| self.fetch_reason(task));
+        let (error, data_wait) = match held {
             Some(reason) => (reason, data_choices(self.state, task)),
+            None if self.awaits_predecessor(task) => Default::default(),
             None => {
                 let (error, cause) = self.error(task, slot_tasks);
                 let is_missing = cause == pb::TaskErrorCause::DataMissing;

@@ -81,6 +81,7 @@ mod tests {
                     rules: &crate::platform::NoPlatform,
                     unsettled: avoided.0,
                     unreachable: avoided.1,
+                    fetches: None,
                 },
             )
             .placed;

@@ -31,6 +31,8 @@ pub(super) struct TaskRequirements<'a> {
     pub(super) data: DataNeeds,
     /// The nodes that already have a copy of a source. They come first among equal nodes.
     pub(super) copies: BTreeSet<usize>,
+    /// The nodes that have the images, if a task replaces one that has stopped. They come next among equal nodes.
+    pub(super) supplied: BTreeSet<usize>,
     /// The constraint that keeps a confined task from the nodes that would confine it less.
     pub(super) confinement: Option<&'a Constraint>,
     pub(super) has_new_fields: OnceCell<bool>,
@@ -85,6 +87,7 @@ impl<'a> TaskRequirements<'a> {
             has_new_fields: OnceCell::new(),
             data,
             copies,
+            supplied: BTreeSet::new(),
             nano_cpus: reserved.nano_cpus,
             memory_bytes: reserved.memory_bytes,
             others: demand(revision).filter(|(kind, _)| !matches!(kind, Resource::Cpus | Resource::Memory)).collect(),
@@ -98,6 +101,14 @@ impl<'a> TaskRequirements<'a> {
     /// Returns how many more tasks of the group fit on the node. The result is never zero: if no
     /// task fits, the error says why.
     pub(super) fn room(&self, nodes: &NodeSet<'_>, index: usize) -> Result<u32, Rejection<'a>> {
+        if !nodes.get(index).is_available {
+            return Err(Rejection::Unavailable);
+        }
+        self.room_if_available(nodes, index)
+    }
+
+    /// Like [`Self::room`], also for a node that accepts no tasks.
+    pub(super) fn room_if_available(&self, nodes: &NodeSet<'_>, index: usize) -> Result<u32, Rejection<'a>> {
         self.check_rules(nodes, index)?;
         let candidate = nodes.get(index);
         let cpus = fitting(candidate.cpus_free, self.nano_cpus).ok_or(Rejection::Cpus)?;
@@ -110,14 +121,13 @@ impl<'a> TaskRequirements<'a> {
 
     /// Returns whether the node would be suitable for the task if it had enough free resources.
     pub(super) fn lacks_only_resources(&self, nodes: &NodeSet<'_>, index: usize) -> bool {
-        self.check_rules(nodes, index).is_ok() && self.room_for_replicas(nodes, index).is_ok()
+        nodes.get(index).is_available
+            && self.check_rules(nodes, index).is_ok()
+            && self.room_for_replicas(nodes, index).is_ok()
     }
 
     fn check_rules(&self, nodes: &NodeSet<'_>, index: usize) -> Result<(), Rejection<'a>> {
         let candidate = nodes.get(index);
-        if !candidate.is_available {
-            return Err(Rejection::Unavailable);
-        }
         let mut constraints = self.placement.constraints.iter().chain(self.confinement);
         if let Some(broken) = constraints.find(|constraint| !candidate.satisfies(constraint)) {
             return Err(Rejection::Constraint(broken));

@@ -26,6 +26,8 @@ pub struct Scheduler {
     rules: SharedRules,
     /// The nodes that the others cannot reach. They get new tasks last.
     pub(super) unreachable: BTreeSet<NodeId>,
+    /// The images that nodes have fetched, if this leader orders that.
+    pub(super) fetches: Option<std::sync::Arc<skep_manager_state::store::Fetches>>,
 }
 
 /// The results of a pass, which the scheduler's loop must process.
@@ -61,7 +63,12 @@ impl Scheduler {
             now,
             seed,
             pause_end.is_some() || !claims.is_empty(),
-            PassFacts { rules: &*self.rules, unsettled: &self.claims.unsettled(), unreachable: &self.unreachable },
+            PassFacts {
+                rules: &*self.rules,
+                unsettled: &self.claims.unsettled(),
+                unreachable: &self.unreachable,
+                fetches: self.fetches.as_deref(),
+            },
         );
         let complete = complete && claims.is_empty();
         let assign = (!placed.is_empty()).then_some(Change::Assign(placed));

@@ -9,7 +9,7 @@ use crate::data::FirstWrites;
 use crate::data::NeededData;
 use crate::data::Predecessors;
 use crate::platform::{NoPlatform, PlatformRules};
-use skep_proto::model::{Moment, NodeId, Revision, Seed, Service, ServiceId, Slot, Task};
+use skep_proto::model::{Moment, NodeId, Revision, Seed, Service, ServiceId, Slot, Task, TaskState};
 
 use super::addresses::AddressBudget;
 use super::explain::explain;
@@ -23,7 +23,9 @@ use super::volumes::{
     waits_for_removed_service,
 };
 use crate::data::{DataView, is_tied_to_data};
-use skep_manager_state::store::{Change, ClaimKey, PlacementWait, State, TaskPlacement, Transaction, WaitingGroup};
+use skep_manager_state::store::{
+    Change, ClaimKey, Fetches, ImageSet, ImageSupply, PlacementWait, State, TaskPlacement, Transaction, WaitingGroup,
+};
 
 /// Maximum number of tasks that are placed in one pass. The placements form one proposal, and
 /// applying it blocks readers of the state for a few milliseconds. The next pass follows
@@ -72,7 +74,13 @@ pub fn plan(state: &State, now: Moment, seed: Seed) -> SchedulePlan {
 /// Like [`plan`], with the rules of a platform.
 #[must_use]
 pub fn plan_by(state: &State, rules: &dyn PlatformRules, now: Moment, seed: Seed) -> SchedulePlan {
-    plan_with(state, now, seed, false, PassFacts { rules, unsettled: &BTreeSet::new(), unreachable: &BTreeSet::new() })
+    plan_with(
+        state,
+        now,
+        seed,
+        false,
+        PassFacts { rules, unsettled: &BTreeSet::new(), unreachable: &BTreeSet::new(), fetches: None },
+    )
 }
 
 /// What a pass needs beside the state.
@@ -80,6 +88,7 @@ pub(super) struct PassFacts<'a> {
     pub(super) rules: &'a dyn PlatformRules,
     pub(super) unsettled: &'a BTreeSet<ClaimKey>,
     pub(super) unreachable: &'a BTreeSet<NodeId>,
+    pub(super) fetches: Option<&'a Fetches>,
 }
 
 /// Like [`plan`]. If `awaits_claims` is set, the tasks with data stay for a later pass. So do the
@@ -89,15 +98,27 @@ pub(super) fn plan_with(
     now: Moment,
     seed: Seed,
     awaits_claims: bool,
-    PassFacts { rules, unsettled, unreachable }: PassFacts<'_>,
+    PassFacts { rules, unsettled, unreachable, fetches }: PassFacts<'_>,
 ) -> SchedulePlan {
     if state.unassigned().next().is_none() {
         return SchedulePlan { complete: true, ..SchedulePlan::default() };
     }
     let (nodes, addresses, preemption) = (NodeSet::new(state), AddressBudget::default(), Preemption::new(state));
     let (decided, plan) = Default::default();
-    let mut pass =
-        PassBuilder { state, rules, now, seed, nodes, addresses, preemption, unsettled, unreachable, decided, plan };
+    let mut pass = PassBuilder {
+        state,
+        rules,
+        now,
+        seed,
+        nodes,
+        addresses,
+        preemption,
+        unsettled,
+        unreachable,
+        fetches,
+        decided,
+        plan,
+    };
     let complete = pass.run(awaits_claims);
     SchedulePlan { complete, preempted: pass.preemption.into_changes(), ..pass.plan }
 }
@@ -131,6 +152,7 @@ struct PassBuilder<'a> {
     preemption: Preemption<'a>,
     unsettled: &'a BTreeSet<ClaimKey>,
     unreachable: &'a BTreeSet<NodeId>,
+    fetches: Option<&'a Fetches>,
     /// The services that must follow a task of this pass to its node. They wait for the next pass,
     /// because only a committed placement shows that node.
     decided: BTreeSet<ServiceId>,
@@ -210,7 +232,10 @@ impl<'a> PassBuilder<'a> {
         let state = self.state;
         let mut tasks = tasks.peekable();
         let data = tasks.peek().map(|task| state.data_needs(service, task, self.now)).unwrap_or_default();
-        let need = TaskRequirements::new(state, service, revision, data, &self.nodes);
+        let mut need = TaskRequirements::new(state, service, revision, data, &self.nodes);
+        if tasks.peek().is_some_and(|task| fills_gap(state, task)) {
+            need.supplied = self.nodes_with_images(service, revision);
+        }
         let (waiting, placed_before) = (tasks.len(), self.plan.placed.len());
         let room = self.addresses.room(state, revision);
         let count = if need.data.undecided.is_empty() { room } else { room.min(1) };
@@ -227,6 +252,29 @@ impl<'a> PassBuilder<'a> {
         let waits_for_neighbor = !reasons.is_empty() && need.neighbors.iter().any(|(rule, _)| !rule.is_anti);
         self.plan.waiting.extend(reasons.into_iter().map(|(node, reason)| ((service.id, version, node), reason)));
         waits_for_neighbor
+    }
+
+    /// Returns the nodes that have fetched the images of a revision, or on which a task has run with them until now.
+    fn nodes_with_images(&self, service: &Service, revision: &Revision) -> BTreeSet<usize> {
+        let Some(fetches) = self.fetches else { return BTreeSet::new() };
+        let images = ImageSet::of(service.id, &revision.task.container);
+        let has_them = |task: &&Task| {
+            let is_same = |it: &Revision| it.task.container.images().eq(revision.task.container.images());
+            task.status.state == TaskState::Running && service.revision_of(task).is_some_and(|it| is_same(it))
+        };
+        let hosts = self.state.tasks_of(service.id).filter(has_them).filter_map(|task| task.node);
+        let fetched = fetches.of(images).filter(|(_, supply)| **supply == ImageSupply::Ready).map(|(node, _)| node);
+        hosts.chain(fetched).filter_map(|node| self.nodes.find(node)).collect()
+    }
+
+    /// Places a task that fits on no other node on the paused node of its predecessor. Returns whether it fits there.
+    fn place_on_paused_home(&mut self, need: &TaskRequirements<'_>, task: &Task) -> bool {
+        let Some(index) = self.state.paused_home(task).and_then(|node| self.nodes.find(node)) else { return false };
+        let fits = need.room_if_available(&self.nodes, index).is_ok();
+        if fits {
+            self.place(need, task, index);
+        }
+        fits
     }
 
     /// Places the tasks of one group. Tasks that are bound to a specific node are placed first.
@@ -281,6 +329,7 @@ impl<'a> PassBuilder<'a> {
                 Some(index) if need.room(&self.nodes, index).is_ok() => self.place(need, task, index),
                 // A move for rebalancing is optional, so it must not preempt other tasks.
                 Some(_) if task.is_move => {}
+                Some(_) if state.paused_home(task) == Some(node) && self.place_on_paused_home(need, task) => {}
                 Some(index) => left.bound.push(index),
                 None => drop(left.blocked.insert(Some(node), PlacementWait::RemovedNode)),
             }
@@ -402,7 +451,7 @@ impl<'a> PassBuilder<'a> {
             tasks.sort_by_cached_key(|task| !fills_gap(self.state, task));
         }
         tasks.iter().zip(&chosen).for_each(|(task, index)| self.add_to_plan(task, *index));
-        tasks.len() - chosen.len()
+        tasks[chosen.len()..].iter().filter(|task| !self.place_on_paused_home(need, task)).count()
     }
 
     /// Handles the tasks that could not be placed. If their priority allows it, preempts other

@@ -63,6 +63,7 @@ async fn run_pass(store: &Store, scheduler: &mut Scheduler, now: Moment) -> Resu
     let SchedulePass { reasons, transaction, wait } = {
         let state = store.read();
         scheduler.unreachable = store.leader_state().load.unreachable_nodes(&state);
+        scheduler.fetches = Some(std::sync::Arc::clone(&store.leader_state().fetches));
         scheduler.run_pass(&state, now, seed())
     };
     let cost = timer.lap();

@@ -5,11 +5,11 @@
 //! 1. the lowest penalty for recent failures of this spec version,
 //! 2. the fewest violated soft constraints and soft affinities,
 //! 3. the fewest tasks of this service and of its siblings (`siblings.rs`), without those that are being replaced,
-//! 4. an existing copy of a volume or path that the task mounts,
+//! 4. an existing copy of a volume or path that the task mounts, and then its images, if its predecessor has stopped,
 //! 5. the smallest reserved share of CPU or memory, if the task reserves one of them,
 //! 6. the fewest tasks of all services.
 //!
-//! Between equal nodes, the choice is random. The strategy `binpack` skips rules 3 and 4, and
+//! Between equal nodes, the choice is random. The strategy `binpack` skips rule 3 and the copies, and
 //! reverses rules 5 and 6.
 //!
 //! The user's spread preferences take precedence over the rules above. Each preference names a
@@ -42,8 +42,8 @@ struct RankedNode {
 }
 
 /// How full a node is, packed into one number for fast comparison. From the highest bits to the
-/// lowest, it contains the service's task count (24 bits), whether it lacks a copy of the data (1
-/// bit), the reserved share of resources (15 bits), and the total task count (24 bits).
+/// lowest, it contains the service's task count (24 bits), whether it lacks a copy of the data and the
+/// images (2 bits), the reserved share of resources (14 bits), and the total task count (24 bits).
 #[derive(Clone, Copy, Debug)]
 struct Fill(u64);
 
@@ -67,7 +67,9 @@ impl Fill {
         let load = (share << 24) | count(node.active);
         let lacks_copy = u64::from(!need.copies.contains(&index));
         let alike = nodes.staying_tasks(index) + nodes.sibling_tasks(index);
-        Self(if is_binpack { !load } else { (count(alike) << 40) | (lacks_copy << 39) | load })
+        let lacks_images = u64::from(!need.supplied.contains(&index)) << 38;
+        let others = if is_binpack { (1 << 38) - 1 - load } else { (count(alike) << 40) | (lacks_copy << 39) | load };
+        Self(lacks_images | others)
     }
 }
 

@@ -99,9 +99,13 @@ fn workload_change(state: &State, draw: u64) -> Change {
             Change::AddObjectVersion { id: secret, if_version: version(ObjectKind::Secret, secret), content }
         }
         (3, _) => Change::ScaleService { service, if_version, replicas: 3, reason: "load".to_owned() },
-        (4 | 5, Some(stored)) => {
-            Change::RollbackService { service, if_version, to: stored.spec_version - 1, cause: None }
-        }
+        (4 | 5, Some(stored)) => Change::RollbackService {
+            service,
+            if_version,
+            to: stored.spec_version - 1,
+            cause: None,
+            keeps_replicas: false,
+        },
         (6..=10, Some(stored)) => {
             let mut spec = Box::new(stored.spec.clone());
             spec.task.networks = vec![NetworkAttachment { network: network.to_string(), ..Default::default() }];

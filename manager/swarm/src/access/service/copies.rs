@@ -12,9 +12,9 @@ use tonic::{Response, Status};
 use super::{AccessService, Parts, Replies, relayed, to_node};
 use crate::access::AccessError;
 use crate::access::images::{CopyLimits, permit, permit_spare, sources};
-use crate::access::one_off::next_task;
 use crate::spare_images::SpareImages;
 use crate::spare_images::uses_digest;
+use crate::successors::places::next_task;
 use skep_manager_state::limits::{IMAGE_COPY_TIME_MAX, TUNNEL_ACCEPT_TIME_MAX};
 use skep_manager_state::sys;
 

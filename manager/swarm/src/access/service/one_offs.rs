@@ -62,7 +62,7 @@ impl AccessService {
         let service = state.service_by_name(&request.service);
         let service = Arc::clone(service.ok_or_else(|| OneOffError::NoService(request.service.clone()))?);
         let (slot, node) = place(&state, &service, request, sys::now())?;
-        Ok(OneOff { id: TaskId::new(sys::random_id()), service, slot, node, user })
+        Ok(OneOff { id: TaskId::new(sys::random_id()), service, slot, node, user: Some(user) })
     }
 
     /// Finds a task or a one-off container of a node.
@@ -76,7 +76,9 @@ impl AccessService {
     /// Checks that a node connects only its own one-off containers, to the networks of their services.
     pub(super) fn admit_attachment(&self, node: NodeId, wanted: &AttachedContainer) -> Result<(), AccessError> {
         let Some(task) = of_attachment(&wanted.id).filter(|_| !wanted.names.is_empty()) else { return Ok(()) };
-        let uses = |one_off: &OneOff| overlays(&one_off.service.spec.task.networks).any(|id| id == wanted.network);
+        let uses = |one_off: &OneOff| {
+            one_off.user.is_some() && overlays(&one_off.service.spec.task.networks).any(|id| id == wanted.network)
+        };
         self.store.one_off_on(node, task).filter(uses).map(drop).ok_or(AccessError::NotOnNode { task })
     }
 }

@@ -4,7 +4,7 @@
 use skep_proto::model::{ClusterSpec, DesiredState, JobRun, JobStatus, Slot, Task, TaskState};
 
 use super::super::plan::{PlanDraft, stop_task};
-use super::super::view::{PlannerView, SlotTasks};
+use crate::successors::view::{PlannerView, SlotTasks};
 use skep_manager_state::store::Change;
 
 /// Stops and deletes the tasks that are not needed by any run of the job.

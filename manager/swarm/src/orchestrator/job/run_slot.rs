@@ -4,8 +4,8 @@ use skep_proto::model::{DesiredState, JobRun, Slot, Task, TaskState};
 
 use super::super::plan::{PlanDraft, SuccessorOptions, stop_task};
 use super::super::restart::{self, RestartDecision};
-use super::super::view::{NodeFit, PlannerView, SlotTasks};
 use super::super::{drain, slot};
+use crate::successors::view::{NodeFit, PlannerView, SlotTasks};
 use skep_manager_state::store::Change;
 
 /// One slot in one run of a job.

@@ -11,9 +11,9 @@ use skep_proto::model::{
 use super::super::global::{Eligibility, eligibility};
 use super::super::plan::PlanDraft;
 use super::super::slot;
-use super::super::view::{PlannerView, SlotTasks};
 use super::history;
 use super::run_slot::{RunSlot, RunSlotState, RunVersion};
+use crate::successors::view::{PlannerView, SlotTasks};
 use skep_manager_state::store::{Change, JobIndex};
 
 /// Maximum number of failures that are counted in one plan. These failures are written in one

@@ -10,7 +10,7 @@ use skep_proto::model::{
 };
 
 use crate::fixture::{World, node_id, replicated};
-use crate::orchestrator::PLACEMENT_TIME_MAX;
+use crate::successors::view::PLACEMENT_TIME_MAX;
 
 use DesiredState::{Ready, Running, Shutdown};
 

@@ -111,7 +111,9 @@ fn crash_during_the_update_delay_triggers_the_failure_action() {
 #[test]
 fn update_ends_if_its_tasks_keep_ending_after_the_monitor_time() {
     for (end, limit) in [(TaskState::Failed, 60), (TaskState::Complete, 700)] {
-        let (mut world, service) = World::up_at_newest_level(2, reacting(10, FailureAction::Pause));
+        let mut spec = reacting(10, FailureAction::Pause);
+        spec.update.monitor = 6 * SECOND;
+        let (mut world, service) = World::up_at_newest_level(2, spec);
         world.update(service, image("bad"));
         assert!(world.run_rollout(service, end, second_spec_lives(8)) < limit, "{end:?}");
         assert_eq!(world.update_status(service).state, UpdateState::Paused, "{end:?}");
@@ -146,4 +148,34 @@ fn deadline_applies_during_a_long_restart_delay() {
     world.update(service, image("bad"));
     assert!(world.run_rollout(service, TaskState::Failed, second_spec_lives(6)) < 700);
     assert_eq!(world.update_status(service).state, UpdateState::Paused);
+}
+
+#[test]
+fn visitors_wait_for_no_long_grace_period_except_that_of_a_database() {
+    use skep_proto::model::{Mount, stack::NAMESPACE_LABEL};
+    for (replicas, is_routed, start_first, target, is_long) in [
+        (1, true, false, "/uploads", false),
+        (1, true, false, "/var/lib/postgresql/data", true),
+        (1, false, false, "/uploads", true),
+        (1, true, true, "/uploads", true),
+        (2, true, false, "/uploads", true),
+    ] {
+        let mut spec = crate::fixture::replicated(replicas);
+        spec.labels.insert(NAMESPACE_LABEL.to_owned(), "shop".to_owned());
+        spec.routes.extend(is_routed.then(|| skep_proto::pb::HttpRoute {
+            host: "a.test".into(),
+            port: 80,
+            ..Default::default()
+        }));
+        spec.task.container.mounts = vec![Mount { source: "data".into(), target: target.into(), ..Mount::default() }];
+        spec.update.start_first = start_first;
+        let mut world = World::new(1);
+        let id = world.create(spec);
+        let service = world.service(id);
+        assert_eq!(
+            service.grants_long_grace(&service.spec.task),
+            is_long,
+            "{replicas} {is_routed} {start_first} {target}"
+        );
+    }
 }

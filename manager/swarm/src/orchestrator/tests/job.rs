@@ -11,9 +11,9 @@ use skep_proto::model::{
 
 use super::super::job::read_slots;
 use super::super::plan::plan;
-use super::super::view::PlannerView;
 use crate::fixture::{World, node_id, spec};
 use crate::requests::service_progress::JobCount;
+use crate::successors::view::PlannerView;
 
 const MINUTE: Duration = Duration::from_secs(60);
 

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use skep_proto::model::rollout::WRITTEN_MONITOR_LABEL;
 use skep_proto::model::{
     Availability, Constraint, DesiredState, Mode, NodeState, PublishMode, RestartCondition, ServiceId, ServiceSpec,
     TaskId, TaskState, UpdateConfig, UpdateState, UpdateStatus,
@@ -186,20 +187,6 @@ fn new_update_can_replace_a_paused_update() {
     }
     world.settle(service);
     assert_eq!(serving(&world, service, 3), 3);
-    assert_eq!(status(&world, service).state, UpdateState::Completed);
-}
-
-#[test]
-fn update_waits_for_the_monitor_period_between_tasks() {
-    let (mut world, service) = up_for_a_minute(1, watched(3, false));
-    world.update(service, force);
-    for updated in 1..=3 {
-        let plan = world.settle(service);
-        assert_eq!(serving(&world, service, 2), updated);
-        assert_eq!(plan.wake_at, Some(world.now + 5 * SECOND));
-        world.wait(5 * SECOND);
-    }
-    world.settle(service);
     assert_eq!(status(&world, service).state, UpdateState::Completed);
 }
 
@@ -462,9 +449,6 @@ fn start_first_update_falls_back_to_stop_first_if_the_host_port_is_in_use() {
             force(spec);
             spec.ports = vec![port(80, own_port, PublishMode::Host)];
         });
-        let plan = world.plan_all(service);
-        assert_eq!(plan.wake_at, Some(world.now + 2 * SECOND));
-        world.wait(2 * SECOND);
         world.plan_all(service);
         assert_eq!(serving(&world, service, 1), usize::from(!stops), "port {own_port}");
         assert_eq!(status(&world, service).stopped_first, stops);
@@ -539,5 +523,47 @@ fn start_first_update_falls_back_to_stop_first_if_the_node_is_full() {
         world.wait(2 * SECOND);
         world.plan_all(service);
         assert_eq!((serving(&world, service, 1), status(&world, service).stopped_first), (0, true));
+    }
+}
+
+#[test]
+fn default_monitor_time_passes_once_and_a_written_one_for_each_task() {
+    for (is_written, start_first, seconds) in [(false, false, 6), (false, true, 6), (true, false, 50), (true, true, 50)]
+    {
+        let mut spec = watched(10, start_first);
+        spec.labels.extend(is_written.then(|| (WRITTEN_MONITOR_LABEL.to_owned(), "true".to_owned())));
+        let (mut world, service) = up_for_a_minute(2, spec);
+        world.update(service, force);
+        let is_completed = |_: &u32| {
+            world.settle(service);
+            world.wait(SECOND);
+            status(&world, service).state == UpdateState::Completed && serving(&world, service, 2) == 10
+        };
+        assert_eq!((0..100).find(is_completed), Some(seconds), "{is_written} {start_first}");
+    }
+}
+
+#[test]
+fn update_completes_without_the_replica_of_a_node_that_is_off() {
+    for (start_first, paused, off) in
+        [false, true].into_iter().flat_map(|first| [(first, None, 3), (first, Some(2), 3), (first, Some(3), 1)])
+    {
+        let mut spec = watched(3, start_first);
+        spec.task.placement.max_replicas_per_node = Some(1);
+        let (mut world, service) = World::up_at_newest_level(3, spec);
+        paused.into_iter().for_each(|node| world.set_availability(node, Availability::Pause));
+        for version in 2..=4 {
+            if version == 3 {
+                world.set_node_state(off, NodeState::Down);
+                world.settle_with_scheduler(service);
+            }
+            world.update(service, force);
+            for _ in 0..20 {
+                world.settle_with_scheduler(service);
+                world.wait(SECOND);
+            }
+            let found = (status(&world, service).state, serving(&world, service, version));
+            assert_eq!(found, (UpdateState::Completed, if version == 2 { 3 } else { 2 }), "{start_first} {paused:?}");
+        }
     }
 }

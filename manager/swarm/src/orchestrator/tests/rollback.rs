@@ -46,7 +46,7 @@ fn previous_spec_is_restored_after_a_failed_update() {
 #[test]
 fn rollback_uses_its_own_parallelism() {
     let mut spec = reacting(4, FailureAction::Pause);
-    spec.rollback.parallelism = 3;
+    (spec.rollback.parallelism, spec.rollback.monitor) = (3, std::time::Duration::from_secs(4));
     let (mut world, service) = World::up_at_newest_level(2, spec);
     world.update(service, image("new"));
     world.run_for(service, 30, is_bad);

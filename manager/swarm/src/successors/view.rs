@@ -11,17 +11,22 @@ use skep_proto::model::{
     UpdateState,
 };
 
-use super::drain::PLACEMENT_TIME_MAX;
 use crate::data::SharedDatabases;
 use crate::updates::ReleaseGate;
-use skep_manager_state::store::State;
+use skep_manager_state::store::{Fetches, ImageSupply, State};
+
+/// How long a replacement may wait for a node. After this time, the orchestrator checks whether the
+/// replacement fits on any node. If it fits nowhere, the old task may stop first. Two seconds are
+/// enough, because the scheduler assigns thousands of tasks a second. Only an election or a slow
+/// commit delays the scheduler this long.
+pub(crate) const PLACEMENT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// How far a stored timestamp may be ahead of the leader's clock and still count as correct.
-pub(super) const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
+pub(crate) const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// Whether a task may stay on its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NodeFit {
+pub(crate) enum NodeFit {
     /// The task may stay on its node, or it has no node yet.
     Suitable,
     /// The task must leave its node. Either the node is drained, or the node reports a problem and
@@ -35,76 +40,101 @@ pub(super) enum NodeFit {
 
 /// The planners' view of one service. It also knows which revisions of the service are outdated.
 #[derive(Debug)]
-pub(super) struct PlannerView<'a> {
-    pub(super) state: &'a State,
-    pub(super) service: &'a Service,
-    pub(super) now: Moment,
+pub(crate) struct PlannerView<'a> {
+    pub(crate) state: &'a State,
+    pub(crate) service: &'a Service,
+    pub(crate) now: Moment,
     /// Time at which this manager became the leader. Reports of tasks that ended before then may
     /// still be missing.
-    pub(super) led_since: Moment,
+    pub(crate) led_since: Moment,
     /// The last time at which this leader saw a node become available for tasks, or zero.
-    pub(super) node_arrived_at: Moment,
+    pub(crate) node_arrived_at: Moment,
     /// Whether the requests of the service's routes let its update go on.
-    pub(super) gate: ReleaseGate,
+    pub(crate) gate: ReleaseGate,
     /// Whether any revision of the service has placement constraints.
-    pub(super) is_constrained: bool,
+    pub(crate) is_constrained: bool,
     /// Caches, for each spec version, whether another task fits on any node. A service can have
-    /// many waiting tasks, and this lets [`super::room::has_room`] search the nodes only once per
+    /// many waiting tasks, and this lets [`super::places::has_room`] search the nodes only once per
     /// version.
-    pub(super) rooms: RefCell<BTreeMap<u64, bool>>,
+    pub(crate) rooms: RefCell<BTreeMap<u64, bool>>,
     /// Caches whether a preempted task is stopping on any node that the service may use.
-    pub(super) has_victims: OnceCell<bool>,
+    pub(crate) has_victims: OnceCell<bool>,
+    /// The images that nodes fetch. With `None`, no task waits for them.
+    pub(crate) fetches: Option<&'a Fetches>,
+    supply: OnceCell<ImageSupply>,
+    /// Caches whether the newest spec has shown that its tasks keep running.
+    pub(crate) is_proven: OnceCell<bool>,
     freshness: Freshness<'a>,
 }
 
 /// The tasks of one slot, oldest first.
 #[derive(Clone, Debug)]
-pub(super) struct SlotTasks<'a> {
-    pub(super) slot: Slot,
-    pub(super) all: Vec<&'a Task>,
+pub(crate) struct SlotTasks<'a> {
+    pub(crate) slot: Slot,
+    pub(crate) all: Vec<&'a Task>,
 }
 
 impl<'a> SlotTasks<'a> {
     /// Returns the time when the newest task of the slot was created. The next task must get a later
     /// creation time, even if this leader's clock is behind. So the tasks are always sorted by age.
-    pub(super) fn last_created_at(&self) -> Moment {
+    pub(crate) fn last_created_at(&self) -> Moment {
         self.all.iter().map(|task| task.meta.created_at).max().unwrap_or_default()
     }
 
     /// Returns the tasks that should run. This can include tasks that have ended but that the
     /// orchestrator has not replaced yet.
-    pub(super) fn wanted(&self) -> impl DoubleEndedIterator<Item = &'a Task> + '_ {
+    pub(crate) fn wanted(&self) -> impl DoubleEndedIterator<Item = &'a Task> + '_ {
         self.all.iter().copied().filter(|task| task.desired.is_live())
     }
 
     /// Returns the newest task that should run.
-    pub(super) fn head(&self) -> Option<&'a Task> {
+    pub(crate) fn head(&self) -> Option<&'a Task> {
         self.wanted().next_back()
     }
 
     /// Returns whether the slot belongs to a global service.
-    pub(super) fn is_global(&self) -> bool {
+    pub(crate) fn is_global(&self) -> bool {
         matches!(self.slot, Slot::Node(_))
     }
 
     /// Returns the newest task that is not marked for removal.
-    pub(super) fn newest(&self) -> Option<&'a Task> {
+    pub(crate) fn newest(&self) -> Option<&'a Task> {
         self.all.iter().rev().copied().find(|task| task.desired != DesiredState::Remove)
     }
 }
 
 impl<'a> PlannerView<'a> {
-    pub(super) fn new(state: &'a State, service: &'a Service, now: Moment, led_since: Moment) -> Self {
+    pub(crate) fn new(state: &'a State, service: &'a Service, now: Moment, led_since: Moment) -> Self {
         let constrained = |revision: &Arc<Revision>| revision.task.placement.is_constrained();
         let is_constrained = service.revisions.values().any(constrained);
         let (rooms, freshness) = (RefCell::default(), service.freshness());
         let (node_arrived_at, gate, has_victims) = Default::default();
-        Self { state, service, now, led_since, node_arrived_at, gate, is_constrained, rooms, has_victims, freshness }
+        let (fetches, supply, is_proven) = Default::default();
+        Self {
+            state,
+            service,
+            now,
+            led_since,
+            node_arrived_at,
+            gate,
+            is_constrained,
+            rooms,
+            has_victims,
+            fetches,
+            supply,
+            is_proven,
+            freshness,
+        }
+    }
+
+    /// Returns whether the nodes have the images for the successors of the service's tasks.
+    pub(crate) fn supply(&self) -> &ImageSupply {
+        self.supply.get_or_init(|| super::images::supply(self))
     }
 
     /// Returns whether a stored timestamp is so far ahead that it must come from an earlier leader
     /// whose clock was fast. A timestamp that is only a little ahead is still usable.
-    pub(super) fn is_in_future(&self, at: Moment) -> bool {
+    pub(crate) fn is_in_future(&self, at: Moment) -> bool {
         at > self.now + CLOCK_TOLERANCE
     }
 
@@ -113,18 +143,18 @@ impl<'a> PlannerView<'a> {
     /// The deadline is normally measured from the task's creation time. A leader with a fast clock
     /// may have set that time far in the future. The deadline is then measured from this leader's
     /// election, so that the slot does not wait for hours.
-    pub(super) fn placement_due(&self, task: &Task) -> Option<Moment> {
+    pub(crate) fn placement_due(&self, task: &Task) -> Option<Moment> {
         let due = task.meta.created_at + PLACEMENT_TIME_MAX;
         let is_far = due > self.now + 2 * PLACEMENT_TIME_MAX;
         let due = if is_far { self.led_since + PLACEMENT_TIME_MAX } else { due };
         (due > self.now).then_some(due)
     }
 
-    pub(super) fn node_of(&self, task: &Task) -> Option<&'a Node> {
+    pub(crate) fn node_of(&self, task: &Task) -> Option<&'a Node> {
         task.node.and_then(|id| self.state.node(id)).map(AsRef::as_ref)
     }
 
-    pub(super) fn node_fit(&self, task: &Task) -> NodeFit {
+    pub(crate) fn node_fit(&self, task: &Task) -> NodeFit {
         // Most tasks take this path, which needs no lookup of their node.
         if task.node.is_none() || !(self.is_constrained || self.state.is_on_unavailable_node(task)) {
             return NodeFit::Suitable;
@@ -142,18 +172,18 @@ impl<'a> PlannerView<'a> {
     }
 
     /// Returns whether the task runs an old spec.
-    pub(super) fn is_outdated(&self, task: &Task) -> bool {
+    pub(crate) fn is_outdated(&self, task: &Task) -> bool {
         !self.freshness.is_current(task, || self.node_of(task))
     }
 
     /// Returns whether the update is paused. Each slot then keeps the spec that it has.
-    pub(super) fn is_paused(&self) -> bool {
+    pub(crate) fn is_paused(&self) -> bool {
         self.service.update_status.as_ref().is_some_and(|status| status.state == UpdateState::Paused)
     }
 
     /// Returns the spec version for the successor of this task. Normally this is the newest
     /// version. While an update is paused, the successor gets the same version as this task.
-    pub(super) fn next_version(&self, task: &Task) -> u64 {
+    pub(crate) fn next_version(&self, task: &Task) -> u64 {
         let stays = self.is_paused() && self.revision(task).is_some() && self.is_outdated(task);
         if stays { task.spec_version } else { self.service.spec_version }
     }
@@ -161,20 +191,20 @@ impl<'a> PlannerView<'a> {
     /// Returns the spec version for a task in an empty slot. Normally returns `None`, which means
     /// the newest version. If a failure has paused the update and some task still uses the last
     /// working version, returns that version.
-    pub(super) fn fill_version(&self) -> Option<u64> {
+    pub(crate) fn fill_version(&self) -> Option<u64> {
         self.service.update_status.as_ref().filter(|status| self.is_paused() && status.failure.is_some())?;
         let good = self.service.past_spec(self.service.last_good_version()?)?;
         self.service.revisions.iter().rfind(|(_, revision)| revision.task == good.task).map(|(version, _)| *version)
     }
 
     /// Returns the revision for the successor of this task.
-    pub(super) fn next_revision(&self, task: &Task) -> &'a Revision {
+    pub(crate) fn next_revision(&self, task: &Task) -> &'a Revision {
         self.service.revisions.get(&self.next_version(task)).unwrap_or_else(|| self.service.current())
     }
 
     /// Returns the revision that the task uses, or `None` if the service no longer stores this
     /// revision.
-    pub(super) fn revision(&self, task: &Task) -> Option<&'a Revision> {
+    pub(crate) fn revision(&self, task: &Task) -> Option<&'a Revision> {
         self.service.revision_of(task).map(AsRef::as_ref)
     }
 
@@ -182,7 +212,7 @@ impl<'a> PlannerView<'a> {
     /// case if the node violates both the constraints in the task's spec and those in the service's
     /// current spec. Always returns `false` for a paused node, which keeps its tasks, and for a
     /// drained node, whose tasks are moved anyway.
-    pub(super) fn is_misplaced(&self, task: &Task) -> bool {
+    pub(crate) fn is_misplaced(&self, task: &Task) -> bool {
         let active = |node: &&Node| node.spec.availability == Availability::Active;
         let Some(node) = self.node_of(task).filter(|node| self.is_constrained && active(node)) else { return false };
         let made_with = self.revision(task).is_none_or(|revision| revision.task.placement.allows(node));
@@ -191,7 +221,7 @@ impl<'a> PlannerView<'a> {
 
     /// Returns whether the service may get new tasks. All its published ports must be allocated
     /// first.
-    pub(super) fn may_create(&self) -> bool {
+    pub(crate) fn may_create(&self) -> bool {
         self.service.ports_allocated()
     }
 }
