@@ -99,6 +99,34 @@ pub struct DiffLine {
     pub text: String,
 }
 
+impl DiffLine {
+    /// Splits the text before the values of its variables, which a shared screen or a log must not reveal. A hook has its own variables.
+    #[must_use]
+    pub fn split_at_value(&self) -> (&str, &str) {
+        let mark = if self.field.ends_with("Env") { "=" } else { "Env=" };
+        self.text.split_once(mark).unwrap_or((&self.text, ""))
+    }
+}
+
+/// Returns what a rollback changes, as lines for its user. A variable with another value has one line, without the value.
+#[must_use]
+pub fn rollback_lines(old: &pb::ServiceSpec, new: &pb::ServiceSpec) -> Vec<String> {
+    let all = lines(old, new);
+    let shown = |line: &DiffLine| {
+        let (name, value) = line.split_at_value();
+        let is_counterpart =
+            |it: &DiffLine| (&it.field, it.split_at_value().0) == (&line.field, name) && it.is_new != line.is_new;
+        let sign = match (line.is_new, !value.is_empty() && all.iter().any(is_counterpart)) {
+            (false, true) => return None,
+            (true, true) => '~',
+            (true, false) => '+',
+            (false, false) => '-',
+        };
+        Some(format!("{sign} {}: {name}", line.field))
+    };
+    all.iter().filter(|line| line.field != "ForceUpdate").filter_map(shown).collect()
+}
+
 /// Returns the lines that show a difference. Each field's old values come before its new values.
 pub fn lines(old: &pb::ServiceSpec, new: &pb::ServiceSpec) -> Vec<DiffLine> {
     let mut lines = Vec::new();

@@ -322,7 +322,11 @@ async fn call(client: &UserClient, action: PageAction, name: String, form: Actio
         PageAction::Abort => control.control_update(update(UpdateAction::Abort)).await,
         PageAction::Rollback => {
             control
-                .rollback_service(pb::RollbackServiceRequest { r#ref: name, version: 0, to_spec_version: form.to })
+                .rollback_service(pb::RollbackServiceRequest {
+                    r#ref: name,
+                    to_spec_version: form.to,
+                    ..Default::default()
+                })
                 .await
         }
         PageAction::Run => return control.run_job(reference(&name)).await.map(|_| Vec::new()),

@@ -11,10 +11,15 @@ const LINES_MAX: usize = 40;
 
 pub(crate) fn between(old: &pb::SpecRecord, new: &pb::SpecRecord) -> Html {
     let [old, new] = [old, new].map(|record| record.spec.clone().unwrap_or_default());
-    let lines = lines(&old, &new);
+    of_specs(&old, &new)
+}
+
+pub(crate) fn of_specs(old: &pb::ServiceSpec, new: &pb::ServiceSpec) -> Html {
+    let lines = lines(old, new);
     html! {
-        code.diff { @for DiffLine { field, is_new, text } in lines.iter().take(LINES_MAX) {
-            @let (name, value) = split_at_value(field, text);
+        code.diff { @for found in lines.iter().take(LINES_MAX) {
+            @let DiffLine { field, is_new, .. } = found;
+            @let (name, value) = found.split_at_value();
             @let line = html! {
                 (shorten(&format!("{field}: {name}")))
                 @if !value.is_empty() { details { summary { "value" } (shorten(value)) } }
@@ -24,12 +29,6 @@ pub(crate) fn between(old: &pb::SpecRecord, new: &pb::SpecRecord) -> Html {
         @if lines.is_empty() { p.muted { "No visible field differs." } }
         @if lines.len() > LINES_MAX { p.muted { code { "skep service diff" } " shows " (lines.len() - LINES_MAX) " more lines." } }
     }
-}
-
-/// Splits a text before the values of its variables, which a shared screen must not reveal. A hook has its own variables.
-fn split_at_value<'a>(field: &str, text: &'a str) -> (&'a str, &'a str) {
-    let mark = if field.ends_with("Env") { "=" } else { "Env=" };
-    text.split_once(mark).unwrap_or((text, ""))
 }
 
 #[cfg(test)]
@@ -46,6 +45,7 @@ mod tests {
         };
         let page = between(&record("KEY=old"), &record("KEY=new")).into_string();
         assert!(page.contains("+ Env: KEY<details><summary>value</summary>new</details>"), "{page}");
-        assert_eq!(split_at_value("PreStop", r#"{Env=["KEY=new"]}"#), ("{", r#"["KEY=new"]}"#));
+        let hook = DiffLine { field: "PreStop".to_owned(), is_new: true, text: r#"{Env=["KEY=new"]}"#.to_owned() };
+        assert_eq!(hook.split_at_value(), ("{", r#"["KEY=new"]}"#));
     }
 }

@@ -4,6 +4,7 @@ use maud::{Html, html};
 use skep_proto::pb::{self, StackAction, StackState};
 use tonic::Status;
 
+use crate::diff;
 use crate::html::{prose, sentence, time};
 use crate::view::ClusterView;
 
@@ -36,6 +37,7 @@ pub(crate) async fn effects(view: &ClusterView<'_>, name: &str, to: u64) -> Resu
                 StackAction::Update | StackAction::Replace => p { "It changes " (step.kind) " " strong { (step.name) } "." },
                 StackAction::Remove => p.bad { "It removes " (step.kind) " " strong { (step.name) } "." },
             }
+            @if let Some((before, after)) = step.before.as_ref().zip(step.after.as_ref()) { (diff::of_specs(before, after)) }
             (prose(&step.notice))
         }
         @for problem in &plan.problems {

@@ -63,7 +63,8 @@ pub(super) async fn show(view: &ClusterView<'_>, name: &str, tab: Tab) -> Result
         @if let Some(stack) = service.stack() { a href="/ui/stacks" { "Stacks" } " / " (link("stacks", stack)) }
         @else { a href="/ui/services" { "Services" } }
     };
-    let target = rollback_target(&view.history(name).await.unwrap_or_default());
+    let versions = view.history(name).await.unwrap_or_default();
+    let target = versions.iter().find(|it| it.is_before_release).map(|it| it.spec_version);
     let actions = html! {
         @if let Some(Mode::Replicated(_)) = service.spec.mode { (PageAction::Scale.button(view, name)) }
         @if service.job.is_some() { (PageAction::Run.button(view, name)) } @else { (PageAction::Restart.button(view, name)) }
@@ -78,19 +79,6 @@ pub(super) async fn show(view: &ClusterView<'_>, name: &str, tab: Tab) -> Result
         tabs: Tab::links("services", name),
         ..WebPage::new(name, body)
     })
-}
-
-/// Returns the newest version that has not failed, and that is not the current one or its original.
-fn rollback_target(history: &[pb::SpecRecord]) -> Option<u64> {
-    let mut current = history.last()?.spec_version;
-    for record in history.iter().rev() {
-        if record.spec_version == current {
-            current = record.restores;
-        } else if record.outcome() != SpecOutcome::Failed {
-            return Some(record.spec_version);
-        }
-    }
-    None
 }
 
 async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Html {
@@ -195,38 +183,11 @@ async fn history(view: &ClusterView<'_>, service: &ServiceSummary) -> Result<Htm
                     small { (time(record.created_at)) @if record.restores > 0 { " · restores version " (record.restores) } }
                     small.end {
                         @if is_current { "Current" }
-                        @else if record.outcome() != SpecOutcome::Failed { (PageAction::Rollback.button_to(view, &service.spec.name, record.spec_version)) }
+                        @else if record.outcome() != SpecOutcome::Failed && record.failure.is_empty() { (PageAction::Rollback.button_to(view, &service.spec.name, record.spec_version)) }
                     }
                 }
                 @if let Some(before) = records[..place].last() { (diff::between(before, record)) }
             }
         }
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use skep_proto::pb::SpecOutcome::{Completed, Failed};
-
-    use super::*;
-
-    #[test]
-    fn rollback_offers_neither_a_failed_version_nor_the_current_one() {
-        // Each version has its outcome, and the version that it restores.
-        let table: [(&[(SpecOutcome, u64)], _); 4] = [
-            (&[(Completed, 0), (Failed, 0)], Some(1)),
-            (&[(Completed, 0), (Completed, 0), (Completed, 1)], Some(2)),
-            (&[(Completed, 0), (Completed, 0), (Failed, 0), (Completed, 2)], Some(1)),
-            (&[(Completed, 0), (Failed, 0), (Completed, 1), (Failed, 0), (Completed, 3)], None),
-        ];
-        for (versions, expected) in table {
-            let records = versions.iter().zip(1..).map(|(&(outcome, restores), spec_version)| pb::SpecRecord {
-                spec_version,
-                restores,
-                outcome: outcome.into(),
-                ..Default::default()
-            });
-            assert_eq!(rollback_target(&records.collect::<Vec<_>>()), expected, "{versions:?}");
-        }
-    }
 }

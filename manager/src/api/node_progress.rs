@@ -1,22 +1,27 @@
 //! Reports whether a change of a node's availability, such as a drain, is complete. The report
 //! lists each task that must still leave the node or start on it, and explains why the task waits.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_manager_swarm::data::FirstWrites;
 use skep_manager_swarm::data::LeftFiles;
 use skep_manager_swarm::fit::NodeFit;
+use skep_manager_swarm::successors::{ImageNeeds, awaits_node};
 use skep_manager_swarm::waits::TaskWaits;
-use skep_proto::model::{Availability, Mode, Node, NodeId, NodeState, Service, Slot, Task, TaskState};
+use skep_proto::model::{Availability, DesiredState, Mode, Node, NodeId, NodeState, Service, Slot, Task, TaskState};
 use skep_proto::pb;
 
 use super::service_progress::count_tasks;
 use super::service_progress::placement_reason;
-use skep_manager_state::store::{LeaderState, State};
+use skep_manager_state::store::{ImageSupply, LeaderState, State};
 
 /// Maximum number of tasks that are listed in a progress report. Most terminals cannot show more
 /// lines. The totals in the report include all tasks.
 pub(crate) const MOVES_SHOWN_MAX: usize = 64;
+
+/// A slot that has waited for a node counts as failed after this many failures in a row. A program may fail once or twice
+/// until its database is ready.
+const FAILURES_MAX: u32 = 3;
 
 /// Returns the progress of a node. A node that does not exist is reported as converged.
 #[must_use]
@@ -33,8 +38,8 @@ pub(crate) fn node_progress(state: &State, leader_state: &LeaderState, id: NodeI
     };
     match node.spec.availability {
         Availability::Drain => builder.add_leaving(),
-        Availability::Active if node.accepts_tasks() => builder.add_global_tasks(),
-        Availability::Active | Availability::Pause => {}
+        Availability::Active => builder.add_arriving(),
+        Availability::Pause => {}
     }
     let converged = builder.progress.remaining == 0 && builder.progress.starting == 0;
     let is_drained = converged && node.spec.availability == Availability::Drain;
@@ -62,17 +67,33 @@ impl<'a> NodeProgressBuilder<'a> {
         let mut tasks: Vec<&Task> = self.state.tasks_on(self.node.id).collect();
         tasks.sort_by_key(|task| (task.service, task.slot, task.meta.created_at));
         let down = self.node.status.state == NodeState::Down;
-        let mut seen = BTreeSet::new();
+        let (mut seen, mut supplies) = (BTreeSet::new(), BTreeMap::new());
         for task in tasks {
             self.progress.unconfirmed += u32::from(task.holds_resources() && down);
             if task.holds_resources() && !down {
                 self.progress.remaining += 1;
-                let why = self.stay_reason(task);
+                let why = match supplies.entry(task.service).or_insert_with(|| self.supply(task)) {
+                    ImageSupply::Fetching(next) if task.is_live() => {
+                        let name = self.state.node(*next).map_or("", |node| &node.description.hostname);
+                        format!("runs until node {name} has its image")
+                    }
+                    ImageSupply::Failed(_, why) if task.is_live() => {
+                        self.progress.failed += 1;
+                        format!("stays, because {why}")
+                    }
+                    _ => self.stay_reason(task),
+                };
                 self.add_move(task, why);
             } else if let Some(next) = self.replacement(task).filter(|next| seen.insert(next.id)) {
                 self.add_moved(next);
             }
         }
+    }
+
+    fn supply(&self, task: &Task) -> ImageSupply {
+        let (fetches, now) = (&self.leader_state.fetches, skep_manager_state::sys::now());
+        let service = self.state.service(task.service);
+        service.map(|it| ImageNeeds::of(self.state, it, fetches, now).supply(fetches)).unwrap_or_default()
     }
 
     /// Returns the replacement of a task, if the replacement does not run yet.
@@ -163,6 +184,58 @@ impl<'a> NodeProgressBuilder<'a> {
                 service.spec.name
             )
         })
+    }
+
+    /// Reports the tasks that have waited for the node, and do not run yet.
+    fn add_arriving(&mut self) {
+        if self.node.accepts_tasks() {
+            self.add_global_tasks();
+        }
+        let (state, node) = (self.state, self.node);
+        let waiting = state.unassigned().flat_map(|(_, tasks)| tasks).filter(|task| awaits_node(state, task, node));
+        let placed =
+            state.tasks_on(node.id).filter(|task| task.is_live() && task.holds_resources() && node.has_contact());
+        let is_replica = |task: &&Task| {
+            let service = state.service(task.service).filter(|it| matches!(it.spec.mode, Mode::Replicated { .. }));
+            service.is_some() && task.status.state < TaskState::Running
+        };
+        for task in waiting.chain(placed).filter(is_replica) {
+            let ended = task.replaces.and_then(|id| state.task(id)).filter(|old| old.status.state.is_failure());
+            match ended.filter(|_| task.failures.in_a_row >= FAILURES_MAX) {
+                Some(ended) => {
+                    self.progress.failed += 1;
+                    self.add_move(task, format!("keeps failing: {}", ended.status.error));
+                }
+                None => {
+                    self.progress.starting += 1;
+                    let why = match self.leader_state.status(task).state {
+                        _ if !node.accepts_tasks() => "waits until the node is ready".to_owned(),
+                        state => format!("is {}", state.name()),
+                    };
+                    self.add_move(task, why);
+                }
+            }
+        }
+        self.add_given_up();
+    }
+
+    /// Reports the replicas that have failed on the node before they ever ran, and get no successor.
+    fn add_given_up(&mut self) {
+        let state = self.state;
+        for task in
+            state.tasks_on(self.node.id).filter(|it| it.status.state.is_failure() && it.status.running_since.is_none())
+        {
+            let is_last = state.slot(task.service, task.slot).last().is_some_and(|last| last.id == task.id);
+            let is_job = state.service(task.service).is_none_or(|service| service.spec.mode.is_job());
+            if is_last
+                && !is_job
+                && task.desired == DesiredState::Shutdown
+                && task.status.applied_at >= self.node.meta.updated_at
+            {
+                self.progress.failed += 1;
+                self.add_move(task, format!("has failed: {}", task.status.error));
+            }
+        }
     }
 
     /// Reports the tasks of global services that are not running on the node yet.

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use skep_manager_platform::{stack, volumes};
 use skep_manager_state::group::Leadership;
-use skep_manager_state::net::Dialer;
+use skep_manager_state::net::{Dialer, NodeLinks};
 use skep_manager_state::store::Store;
 use skep_manager_state::sys::Consensus;
 use skep_manager_swarm::dispatcher::Dispatcher;
@@ -38,6 +38,8 @@ pub struct LeaderContext {
     pub consensus: Arc<dyn Consensus>,
     /// Connects to other managers.
     pub dialer: Dialer,
+    /// Calls the nodes.
+    pub links: NodeLinks,
 }
 
 /// Runs the leader's loops whenever this manager is the leader, until `stop` is cancelled.
@@ -112,6 +114,7 @@ fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken, lo
     let (dialer, own) = (context.dialer.clone(), context.consensus.own_id());
     loops.spawn(membership::run::former_managers::run(store.clone(), dialer, own, token.clone()));
     loops.spawn(membership::run::remove_unconnected_nodes(store.clone(), token.clone()));
+    loops.spawn(membership::run::end_reboots(store.clone(), token.clone()));
     loops.spawn(ca::run::rotation::run(store.clone(), token.clone()));
     loops.spawn(skep_manager_platform::certificates::run(store.clone(), token.clone()));
     loops.spawn(stack::run::run(store.clone(), token.clone()));
@@ -119,6 +122,7 @@ fn start(context: &LeaderContext, won: Leadership, token: &CancellationToken, lo
     loops.spawn(skep_manager_swarm::dispatcher::run::move_to_tunnel(store.clone(), token.clone()));
     loops.spawn(allocator::run(store.clone(), token.clone()));
     loops.spawn(skep_manager_swarm::autoscaler::run(store.clone(), token.clone()));
+    loops.spawn(skep_manager_platform::images::prefetch::run(store.clone(), context.links.clone(), token.clone()));
     loops.spawn(volumes::run(store.clone(), token.clone()));
     loops.spawn(skep_manager_platform::backups::run(store.clone(), token.clone()));
     loops.spawn(scheduler::run(store.clone(), skep_manager_platform::answers::stored_rules(), token.clone()));

@@ -320,8 +320,13 @@ fn leader_restarts_all_loops_after_every_interruption() {
             OWN,
             watch::channel(Some(OWN)).1,
         );
-        let context =
-            LeaderContext { store: bed.store.clone(), dispatcher, consensus: bed.consensus(), dialer: dialer() };
+        let context = LeaderContext {
+            store: bed.store.clone(),
+            dispatcher,
+            consensus: bed.consensus(),
+            dialer: dialer(),
+            links: skep_manager_state::net::NodeLinks::new(bed.store.clone()),
+        };
         lead(context, bed.leadership(), bed.stop())
     };
     Trial::new("leader", start)

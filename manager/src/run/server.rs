@@ -139,8 +139,13 @@ impl ManagerServer {
         let own_id = consensus.own_id();
         let context = ForwardContext { store: store.clone(), own: own_id, leader, reachable, dialer: dialer.clone() };
         let calls = Forward::new(Services(Arc::new(set)), context, tasks.clone(), stop.clone());
-        let leader_context =
-            leader::LeaderContext { store: store.clone(), dispatcher, consensus, dialer: dialer.clone() };
+        let leader_context = leader::LeaderContext {
+            store: store.clone(),
+            dispatcher,
+            consensus,
+            dialer: dialer.clone(),
+            links: links.clone(),
+        };
         let tls = TlsSlot::new(server_config(certificate, key, root)?);
         let listener = Listener::bind(listen, tls.clone(), calls.clone()).await?;
         let address = listener.address();

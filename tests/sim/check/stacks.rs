@@ -125,12 +125,15 @@ fn invariant_stack_changes_as_a_whole(state: &State, stack: &StackContent) -> Ve
     violated("stack_changes_as_a_whole", format!("the services are {live:?} instead of {specs:?}"))
 }
 
-/// Returns whether a rollback has the specs of its target. A service may keep the order `start-first`.
+/// Returns whether a rollback has the specs of its target. A service may keep the order `start-first`, and its replicas.
 fn restores_specs(rollback: &pb::StackRevision, target: &pb::StackRevision) -> bool {
     let read = |revision| specs_in(revision).into_iter().map(|it| ServiceSpec::try_from(it).expect("it is stored"));
     let restored: Vec<ServiceSpec> = read(rollback).collect();
     let mut wanted: Vec<ServiceSpec> = read(target).collect();
     for (wanted, restored) in wanted.iter_mut().zip(&restored) {
+        if let (Mode::Replicated { .. }, Mode::Replicated { .. }) = (wanted.mode, restored.mode) {
+            wanted.mode = restored.mode;
+        }
         if restored.update.start_first && restored.rollback.start_first {
             wanted.update.start_first = true;
             wanted.rollback.start_first = true;

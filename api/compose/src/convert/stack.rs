@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::model::container::STOP_GRACE_DEFAULT;
 use skep_proto::model::moment::millis;
+use skep_proto::model::rollout::{WRITTEN_MONITOR_LABEL, WRITTEN_ROLLBACK_MONITOR_LABEL};
+use skep_proto::model::spec::MONITOR_DEFAULT;
 use skep_proto::model::stack::PULL_POLICY_LABEL;
 use skep_proto::model::stack::{IMAGE_LABEL, NAMESPACE_LABEL};
 use skep_proto::model::stop::WRITTEN_GRACE_LABEL;
@@ -306,6 +308,13 @@ fn labels_for_defaults(service: &Fields<'_>) -> Result<Vec<(String, String)>> {
     }
     if service.get("stop_grace_period").duration_ms()? == Some(millis(STOP_GRACE_DEFAULT)) {
         labels.push((WRITTEN_GRACE_LABEL.to_owned(), "true".to_owned()));
+    }
+    let deploy = service.get("deploy").fields()?;
+    for (key, label) in [("update_config", WRITTEN_MONITOR_LABEL), ("rollback_config", WRITTEN_ROLLBACK_MONITOR_LABEL)]
+    {
+        if deploy.get(key).fields()?.get("monitor").duration_ms()? == Some(millis(MONITOR_DEFAULT)) {
+            labels.push((label.to_owned(), "true".to_owned()));
+        }
     }
     Ok(labels)
 }

@@ -27,6 +27,23 @@ pub(super) async fn deploy(
     request: pb::DeployComposeRequest,
 ) -> Result<pb::DeployComposeReply, Status> {
     check_caller(channel, &request.name).await?;
+    let (name, timeout_ms, is_dry, detaches) =
+        (request.name.clone(), request.timeout_ms, request.dry_run, request.detach);
+    let begun = Box::pin(begin(channel, request)).await;
+    if begun.is_err() && !is_dry {
+        // The error of the deploy matters more than one of this call.
+        drop(channel.control().note_failed_deploy(pb::RefRequest { r#ref: name.clone() }).await);
+    }
+    let mut reply = begun?;
+    if let Some(plan) = reply.plan.as_ref().filter(|_| !is_dry && !detaches) {
+        let awaited = pb::WaitForStackRequest { name, revision: plan.revision, timeout_ms, until_removed: false };
+        reply.notices.extend(wait::for_stack(channel, &awaited, &plan.steps).await?.warnings);
+    }
+    Ok(reply)
+}
+
+/// Reads a project, and returns when the managers have accepted or planned it.
+async fn begin(channel: &CallerChannel, request: pb::DeployComposeRequest) -> Result<pb::DeployComposeReply, Status> {
     let mut reports = channel.control().watch_stack(pb::RefRequest { r#ref: request.name.clone() }).await?.into_inner();
     let base = reports.message().await?.map(|progress| progress.base());
     drop(reports);
@@ -58,11 +75,6 @@ pub(super) async fn deploy(
         let reply =
             if request.dry_run { control.get_stack_plan(deploy).await } else { control.deploy_stack(deploy).await };
         plan = reply?.into_inner();
-    }
-    if !request.dry_run && !request.detach {
-        let (name, timeout_ms) = (request.name, request.timeout_ms);
-        let awaited = pb::WaitForStackRequest { name, revision: plan.revision, timeout_ms, until_removed: false };
-        notices.extend(wait::for_stack(channel, &awaited, &plan.steps).await?.warnings);
     }
     Ok(pb::DeployComposeReply { plan: Some(plan), notices, problems })
 }

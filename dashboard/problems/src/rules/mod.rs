@@ -84,7 +84,9 @@ pub async fn of_swarm(
     );
     let mut found = Vec::from_iter(nodes::of_quorum(nodes).filter(|_| view.outage.get().is_none()));
     let ports = nodes::swarm_ports(nodes, cluster.cluster.as_ref());
-    found.extend(nodes.iter().flat_map(|node| of_node(node, ports.as_ref())));
+    let of_any_node =
+        |node| nodes::of_replaced(node, nodes).map_or_else(|| of_node(node, ports.as_ref()), |it| vec![it]);
+    found.extend(nodes.iter().flat_map(of_any_node));
     found.extend(confined::of_confinement(services, nodes));
     found.extend(cluster.cluster.as_ref().and_then(|cluster| exposure::of_data_path(cluster, nodes)));
     let is_deployed = |stack: &str| stacks.iter().any(|(name, revisions)| name == stack && !revisions.is_empty());

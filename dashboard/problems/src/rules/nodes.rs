@@ -160,6 +160,20 @@ fn of_data_disk(node: &NodeSummary, disk: &pb::DataDisk) -> Option<Finding> {
     Some(problem.because(&reason, "free space on that filesystem, or enlarge it"))
 }
 
+/// Returns the problem of a node that is down, if its machine has joined again as another node.
+pub(super) fn of_replaced(node: &NodeSummary, all: &[NodeSummary]) -> Option<Finding> {
+    let is_successor = |other: &NodeSummary| {
+        other.status.state() == NodeState::Ready
+            && (other.name(), &other.status.address) == (node.name(), &node.status.address)
+    };
+    if node.status.state() != NodeState::Down || !node.state().0.is_problem() || !all.iter().any(is_successor) {
+        return None;
+    }
+    let problem = finding(node, "", Tone::Warning, format!("An earlier node {} is down", node.name()));
+    let advice = format!("recover its data if it had any, and run `skep node rm --force {}`", node.id);
+    Some(problem.because("its machine has joined again as a new node", &advice))
+}
+
 fn of_machine(node: &NodeSummary) -> Option<Finding> {
     let state = node.state();
     let problem = |part, tone, what: &str| finding(node, part, tone, format!("Node {} {what}", node.name()));

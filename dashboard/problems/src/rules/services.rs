@@ -143,7 +143,7 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
     let mut problem = match (cause, held, starting) {
         (Some(task), ..) => Finding { tone: problem.tone.min(Tone::Warning), ..of_task(task, problem) },
         _ if service.is_paused() => problem.because(&service.update.message, ""),
-        _ if !problem.tone.is_problem() => return None,
+        _ if !problem.tone.is_problem() || is_in_deploy(view, service).await => return None,
         (_, Some(reason), _) => problem.because(reason, ""),
         (.., Some(task)) => {
             let reason = format!("task {} is {}", task.name(), task.state().1.to_lowercase());
@@ -176,6 +176,15 @@ async fn explain(view: &ClusterView<'_>, service: &ServiceSummary, problem: Find
         problem.offers.push(Offer::Run(name.to_owned()));
     }
     Some(problem)
+}
+
+/// Returns whether a deploy is bringing up a service that has not run yet. A deploy without progress fails by itself.
+async fn is_in_deploy(view: &ClusterView<'_>, service: &ServiceSummary) -> bool {
+    let (Some(stack), true) = (service.stack(), service.update.state() != pb::UpdateState::Completed) else {
+        return false;
+    };
+    let revisions = view.revisions().await.unwrap_or_default().remove(stack).unwrap_or_default();
+    revisions.last().is_some_and(|newest| newest.state() == StackState::Deploying)
 }
 
 /// Offers the ways out that the managers name for a service that waits for its data.

@@ -41,8 +41,9 @@ fn can_hold(node: &Node, data_node: NodeId, current: &[u8]) -> bool {
     node.id != data_node && is_up && node.spec.labels.get(HOLDER_LABEL).is_none_or(|value| value != "false")
 }
 
+/// A node that only reboots keeps its snapshots.
 fn is_drained(node: &Node) -> bool {
-    node.spec.availability == Availability::Drain
+    node.spec.availability == Availability::Drain && !skep_proto::model::reboot::RebootMark::is_away(&node.spec)
 }
 
 /// The search for the holder of the next snapshot.

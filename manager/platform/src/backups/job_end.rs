@@ -34,6 +34,8 @@ pub(crate) enum JobEnd {
     NodeSilent { node: String },
     #[error("volume {volume} is being moved; wait for the end of the move, or cancel it")]
     VolumeMoving { volume: String },
+    #[error("{why}")]
+    NoImage { why: String },
     /// The job was planned with this error, or another job of its recovery has failed with it.
     #[error("{error}")]
     Inherited { error: String, failure: BackupFailure },

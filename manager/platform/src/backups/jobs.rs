@@ -12,8 +12,9 @@ use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
 
 use super::job_end::JobEnd;
 use super::{holders, rebind, removed_stacks, results, unattended};
-use skep_manager_state::store::{Change, State};
-use skep_manager_swarm::requests::FreeDisks;
+use crate::images::prefetch::handover_supply;
+use skep_manager_state::store::{Change, Fetches, ImageSupply, State};
+use skep_manager_swarm::requests::{FreeDisks, Handover};
 
 /// The job of a user is kept for this long after its end, so that the client learns the result.
 const ENDED_KEPT: Duration = Duration::from_secs(10 * 60);
@@ -82,6 +83,22 @@ fn gives_way(state: &State, job: &pb::BackupJob, wanted: &BTreeSet<&String>) -> 
 /// Returns one transaction for each job that can take a step. `silent` has the jobs whose nodes have
 /// ceased to report.
 pub(super) fn advance(state: &State, now: Moment, silent: &BTreeSet<String>, disks: &FreeDisks) -> Vec<Vec<Change>> {
+    advance_with(state, now, (silent, disks), None)
+}
+
+/// Like [`advance`]. With `fetches`, a restore stops no service before its node has the images.
+pub(super) fn advance_with(
+    state: &State,
+    now: Moment,
+    (silent, disks): (&BTreeSet<String>, &FreeDisks),
+    fetches: Option<&Fetches>,
+) -> Vec<Vec<Change>> {
+    let images = |job: &pb::BackupJob| match fetches {
+        Some(fetches) if job.phase() == Phase::Stopping && job.stopped_slots.is_empty() => {
+            handover_supply(state, Handover::Restore(job), fetches)
+        }
+        _ => ImageSupply::Ready,
+    };
     let mut jobs: Vec<&pb::BackupJob> = state.backup_jobs().collect();
     jobs.sort_by_key(|job| job.version);
     let mut taken: BTreeSet<&String> = state.backup_jobs().filter(|it| it.is_active()).flat_map(backups).collect();
@@ -95,7 +112,11 @@ pub(super) fn advance(state: &State, now: Moment, silent: &BTreeSet<String>, dis
         } else if let Some(end) = JobEnd::of(state, job, silent) {
             steps.push(ended(state, end.applied_to(job), now));
         } else if job.is_active() {
-            steps.push(rebind::advance(state, job, now));
+            steps.push(match images(job) {
+                ImageSupply::Ready => rebind::advance(state, job, now),
+                ImageSupply::Fetching(_) => continue,
+                ImageSupply::Failed(_, why) => ended(state, JobEnd::NoImage { why }.applied_to(job), now),
+            });
         } else if backups(job).all(|name| !taken.contains(name)) {
             taken.extend(backups(job));
             steps.push(put(started(state, job, disks, now)));

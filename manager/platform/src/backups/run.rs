@@ -8,7 +8,7 @@ use skep_proto::pb::BackupJobPhase;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{BackupService, advance_jobs, automatic, schedule, start_due_jobs};
+use super::{BackupService, automatic, jobs, schedule, start_due_jobs};
 use skep_manager_state::store::{ProposeError, Store, Transaction};
 use skep_manager_state::sys;
 use skep_manager_swarm::requests::FreeDisks;
@@ -56,7 +56,8 @@ async fn advance_backups(store: &Store) {
             // Only a job that starts needs the disks of all nodes.
             let has_queued = state.backup_jobs().any(|job| job.phase() == BackupJobPhase::Queued);
             let disks = if has_queued { FreeDisks::of(&state, &store.leader_state()) } else { FreeDisks::default() };
-            let mut steps = advance_jobs(&state, at, &link.silent_jobs(&state), &disks);
+            let fetches = std::sync::Arc::clone(&store.leader_state().fetches);
+            let mut steps = jobs::advance_with(&state, at, (&link.silent_jobs(&state), &disks), Some(&fetches));
             let target = automatic::plan(&state, at, sys::seed(), sys::seed());
             if steps.is_empty() && !target.is_empty() {
                 steps.push(target);

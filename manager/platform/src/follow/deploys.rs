@@ -8,6 +8,7 @@ use skep_proto::model::confine::CONFINE_LABEL;
 use skep_proto::model::follow::{TOKEN_PREFIX, follow_command};
 use skep_proto::model::settings::PREVIEW_LABEL;
 use skep_proto::model::stack::RECOVER_LABEL;
+use skep_proto::model::stack::recorded_specs;
 use skep_proto::model::{Moment, Seed};
 use skep_proto::pb::{self, FollowState, StackOrigin};
 
@@ -16,7 +17,7 @@ use super::pause::{is_held, pause_of};
 use super::steps::restart;
 use super::{login, release, variables};
 use crate::stack::deploy::deploy;
-use crate::stack::{StackTransaction, recorded_specs, source_of};
+use crate::stack::{StackTransaction, source_of};
 use skep_manager_state::store::{Change, State};
 use skep_manager_swarm::requests::ApiError;
 

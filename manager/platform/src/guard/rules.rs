@@ -91,11 +91,12 @@ pub(super) fn rule(path: &str) -> Option<CallRule> {
         "Control/RunJob" | "Control/RebalanceService" => Operate, service_ref, _;
         "Control/RebindData" => Deploy, service_ref, rebound;
         "Control/RollbackService" | "Control/ControlUpdate" => Restore, service_ref, service;
-        "Control/GetRollbackPlan" | "Control/RollbackStack" => Restore, stack_ref, plan;
+        "Control/GetRollbackPlan" | "Control/RollbackStack" => Restore, stack_ref, rollback_plan;
         "Control/CreateService" => Deploy, creation, created;
         "Control/RemoveService" | "Control/CreateObject" => Deploy, _, _;
         "Control/UpdateObject" | "Control/AddObjectVersion" | "Control/RemoveObject" => Deploy, object_ref, _;
         "Control/GetStackPlan" | "Control/DeployStack" => Deploy, deploy, plan;
+        "Control/NoteFailedDeploy" => Deploy, stack_ref, _;
         "Control/RemoveStack"  | "Volumes/ListStackVolumes" => Deploy, stack_ref, _;
         // These two check the stack when the node has told it (`service/orders.rs`).
         "Volumes/RemoveClusterVolume" | "Volumes/RestoreClusterVolume" => Deploy, _, _;

@@ -272,6 +272,7 @@ pub(super) fn cluster(_: &Scope<'_>, reply: &mut pb::ClusterReply) -> Decision {
 pub(super) fn node(scope: &Scope<'_>, entry: &mut pb::NodeEntry) -> Decision {
     let Some(node) = entry.node.as_mut().filter(|_| !scope.rights.covers(None)) else { return Ok(Passage::Unchanged) };
     entry.bound_data.clear();
+    entry.pinned_services.retain(|name| scope.sees_service(name));
     entry.data_disks.retain(|disk| scope.sees_service(&disk.service));
     // The empty report still shows that the node has a version that sends one.
     node.description.iter_mut().flat_map(|it| &mut it.data).for_each(|data| *data = pb::NodeData::default());
@@ -296,6 +297,12 @@ pub(super) fn service(scope: &Scope<'_>, reply: &mut pb::ServiceReply) -> Decisi
 pub(super) fn listed_service(scope: &Scope<'_>, entry: &mut pb::ServiceEntry) -> Decision {
     scope.censor(&mut entry.warnings);
     scope.show_service(entry.service.as_mut()).or(Ok(Passage::Omitted))
+}
+
+pub(super) fn rollback_plan(scope: &Scope<'_>, reply: &mut pb::StackPlan) -> Decision {
+    let specs = reply.steps.iter_mut().flat_map(|step| step.before.iter_mut().chain(&mut step.after));
+    specs.for_each(|spec| scope.show_spec(spec));
+    plan(scope, reply)
 }
 
 pub(super) fn history(scope: &Scope<'_>, reply: &mut pb::ServiceHistoryReply) -> Decision {

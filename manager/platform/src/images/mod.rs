@@ -24,6 +24,7 @@ pub mod choice;
 mod error;
 mod meaning;
 pub(crate) mod owners;
+pub mod prefetch;
 pub mod records;
 mod removal;
 pub(crate) mod rollback;

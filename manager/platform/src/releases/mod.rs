@@ -19,7 +19,8 @@ mod traffic;
 mod trials;
 
 pub(crate) use reach::{all_dependencies, dependents, shares_source};
-pub use rollback::checked_rollback;
+pub(crate) use rollback::{can_keep_replicas, changed_data};
+pub use rollback::{checked_rollback, version_before_release};
 pub(crate) use significance::{RequestCounts, fisher};
 pub use symptoms::Symptoms;
 pub use traffic::{TrafficHistory, path_key};

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use skep_proto::model::stack::recorded_specs;
 use skep_proto::model::stack::{StackContent, stack_of};
 use skep_proto::model::{FailureAction, Moment, Object, ObjectKind, RunState, Seed, Service, ServiceId, ServiceSpec};
 use skep_proto::pb::{self, StackState};
@@ -11,13 +12,15 @@ use super::deferred::due_changes;
 use super::draft::{StackDraft, belongs_to, change_of, outcome, services_of};
 use super::objects::{KINDS, NAME_LABEL};
 use super::progress::{expects_rollback, failure, is_due, stored_progress};
-use super::revision::{recorded_specs, without_counters};
+use super::revision::without_counters;
 use super::rollback::{mark_as_rollback, restore};
+use super::rollback_target::other_data;
 use super::stall::stall;
 use super::steps::has_running_step;
 use crate::images::rollback::restore_names;
 use crate::releases::Trials;
 use skep_manager_state::store::{Change, State};
+use skep_manager_swarm::late_crashes;
 use skep_manager_swarm::updates::ReleaseGate;
 
 /// The next step of a stack.
@@ -61,7 +64,8 @@ pub(super) fn advance_through(
         // Only a stack that wakes has waiting services without a deploy.
         let wakes = !stack.rollout.waiting.is_empty();
         let step = wakes.then(|| release(StackDraft::new(state, name, seed), (object, stack), overdue, now));
-        return step.flatten().unwrap_or_default();
+        let undone = || undo_crashing_release(StackDraft::new(state, name, seed), stack, now);
+        return step.flatten().or_else(undone).unwrap_or_default();
     }
     let watched = state.watched(stack).filter(|service| stack.jobs_before_update_of(service.id).is_none());
     let watched: Vec<(&Service, pb::ServiceProgress)> =
@@ -105,6 +109,28 @@ pub(super) fn advance_through(
     // the services still use the specs from that revision. If a user repaired the services with
     // `service update`, the specs differ, so the revision stays failed.
     if draft.has_specs_of(newest) { complete(&draft, object, stack, now) } else { StackAdvance::default() }
+}
+
+/// Returns the rollback of a completed deploy, if a service that it has changed has begun to crash. A person's later
+/// change prevents that, and so does a change of volume.
+fn undo_crashing_release(draft: StackDraft<'_>, stack: &StackContent, now: Moment) -> Option<StackAdvance> {
+    let state = draft.state;
+    let rolls_back = |service: &&Service| {
+        service.spec.update.failure_action != FailureAction::Continue
+            && late_crashes::is_from_last_deploy(state, service)
+    };
+    let crashed =
+        |service: &Service| Some((service.spec.name.clone(), late_crashes::after_release(state, service, now)?));
+    let (name, task) = state.watched(stack).filter(rolls_back).find_map(crashed)?;
+    let target = stack.last_wanted().filter(|_| stack.rollout.rolls_back && !stack.is_rollback())?;
+    if !draft.has_specs_of(stack.revisions.last()?) || other_data(state, target).is_some() {
+        return None;
+    }
+    let message = format!("service {name} has failed after the deploy: {}", late_crashes::failure_of(task).reason);
+    let mut rollback = restore(draft, target, now, outcome(StackState::RolledBack, &message));
+    rollback.sign("leader");
+    let step = StackAdvance { cleanup: Vec::new(), changes: rollback.changes, failure: Some(message) };
+    rollback.plan.problems.is_empty().then_some(step)
 }
 
 /// Returns the step that lets waiting services go on, or `None` if all of them must still wait.
@@ -244,8 +270,13 @@ fn complete(draft: &StackDraft<'_>, object: &Object, stack: &StackContent, now: 
     let state = draft.state;
     let needed: BTreeSet<&Vec<u8>> = stack.revisions.iter().flat_map(|revision| &revision.objects).collect();
     let is_unused = |part: &Object| part.spec.labels.contains_key(NAME_LABEL) && !needed.contains(&part.id.to_bytes());
-    let change =
-        change_of(object, pb::StackChange { outcome: outcome(StackState::Completed, ""), ..Default::default() });
+    // Late crashes of these services can still undo the deploy.
+    let (watched, rolls_back) = (stack.rollout.watched.clone(), stack.rollout.rolls_back);
+    let rollout = Some(pb::StackRollout { watched, rolls_back, ..Default::default() });
+    let change = change_of(
+        object,
+        pb::StackChange { outcome: outcome(StackState::Completed, ""), rollout, ..Default::default() },
+    );
     let restored = draft.live.values().filter(|_| stack.is_rollback()).map(|service| &service.spec.task.container);
     let mut changes = restore_names(state, draft.name, restored, now);
     changes.push(change);

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use skep_api::diff::{self, FieldChange};
 use skep_proto::model::ServiceName;
+use skep_proto::model::stack::recorded_specs;
 use skep_proto::pb::{self, StackState};
 
 use super::draft::StackDraft;
-use super::revision::recorded_specs;
 
 /// Returns the name of a changed field, with the name of a variable or the address of a route. It has no other value.
 fn name_of(change: &FieldChange) -> String {

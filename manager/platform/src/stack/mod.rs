@@ -30,7 +30,7 @@
 //! [`steps`] has the rules of migrations, [`new_data`] repeats them on other data, [`race`] finds competing changes, [`volumes`] keeps
 //! slots with their volumes, [`revision`] stores the specs, [`stall`] ends waits without
 //! progress, and [`advance`] decides the loop's next step. [`restored_data`] repeats migrations after a restore.
-//! [`sleep`] stops idle stacks. [`crashes`] finds crash loops that begin late, and [`by_hand`] the changes that a deploy undoes.
+//! [`sleep`] stops idle stacks. [`crashes`] finds crash loops that begin late, [`rollback_target`] the last release, and [`by_hand`] the changes that a deploy undoes.
 
 pub mod advance;
 mod by_hand;
@@ -51,6 +51,7 @@ mod recover_after;
 pub mod restored_data;
 mod revision;
 pub mod rollback;
+mod rollback_target;
 mod routes;
 pub mod run;
 mod sleep;
@@ -62,4 +63,5 @@ mod tests;
 mod volumes;
 
 pub use draft::StackTransaction;
-pub(crate) use revision::{changes_since, has_tasks_of, recorded_specs, source_of};
+pub(crate) use revision::{changes_since, has_tasks_of, source_of};
+pub use rollback_target::note_failed_deploy;

@@ -9,14 +9,12 @@ use skep_proto::model::stack::StackContent;
 use skep_proto::model::{self, Moment, Service, ServiceId, ServiceSpec, TaskState};
 use skep_proto::pb::{self, DependencyCondition, UpdateState};
 use skep_proto::verdict::Verdict;
-use skep_proto::verdict::service::reasons;
 use skep_proto::verdict::stack::verdict;
 
 use super::draft::{keep_scaled_replicas, services_of};
 use super::revision::recorded_spec;
 use skep_manager_state::store::{LeaderState, State};
-use skep_manager_swarm::requests::service_progress::service_progress;
-use skep_manager_swarm::siblings::siblings;
+use skep_manager_swarm::requests::service_progress::{accept_absent_replicas, service_progress};
 
 /// After a stack check, the manager pauses for the check's duration multiplied by this factor. The
 /// pause limits the load during a very large deploy, where each check reads many tasks.
@@ -45,12 +43,7 @@ pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> 
     let mut warnings = Vec::new();
     let entry = |service: &Service| {
         let mut progress = service_progress(state, leader_state, service.id);
-        if lacks_only_nodes(state, service, &progress) {
-            progress.converged = true;
-            let reason = reasons(&progress).into_iter().next().unwrap_or_default();
-            let (running, desired) = (progress.running, progress.desired);
-            warnings.push(format!("service {} runs {running} of {desired} replicas: {reason}", service.spec.name));
-        }
+        warnings.extend(accept_absent_replicas(state, service, &mut progress));
         // A held service has no task. Its only slot explains the wait to other commands than a deploy.
         let is_held = stack.is_some_and(|stack| stack.dependencies_of(service.id).is_some());
         progress.slots.retain(|slot| !slot.error.is_empty() && !is_held);
@@ -78,26 +71,6 @@ pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> 
     pb::StackProgress { stack, services, snapshots, known_notices, warnings, release: None }
 }
 
-/// Returns whether a service has completed its last change, and it or its siblings serve, while replicas wait for a
-/// node that is away. No deploy can mend that, so none waits for it.
-fn lacks_only_nodes(state: &State, service: &Service, progress: &pb::ServiceProgress) -> bool {
-    let is_settled = |it: &model::UpdateStatus| it.state == model::UpdateState::Completed && it.failure.is_none();
-    let unplaced = progress.slots.iter().filter(|slot| slot.state() == pb::TaskState::Pending);
-    let missing = progress.desired.saturating_sub(progress.running + progress.done) as usize;
-    let waits_for_node = || progress.slots.iter().any(|slot| slot.data_wait.is_some()) || is_limited(service);
-    progress.job.is_none()
-        && service.update_status.as_ref().is_some_and(is_settled)
-        && progress.leftover == 0
-        && (missing > 0 && unplaced.count() == missing)
-        && state.nodes().any(|node| !node.accepts_tasks())
-        && waits_for_node()
-        && (progress.running > 0 || siblings(state, service).into_iter().any(|id| has_running_task(state, id)))
-}
-
-fn is_limited(service: &Service) -> bool {
-    service.spec.task.placement.max_replicas_per_node.is_some()
-}
-
 /// Returns the number of the newest revision, and the verdict of its deploy. Like the client of that deploy,
 /// it ignores the services that were not in the files.
 pub fn newest_verdict(progress: &pb::StackProgress) -> (u64, Verdict) {
@@ -111,7 +84,12 @@ pub fn newest_verdict(progress: &pb::StackProgress) -> (u64, Verdict) {
 
 /// Computes the progress of a service. Uses only the replicated state.
 pub(super) fn stored_progress(state: &State, service: &Service) -> pb::ServiceProgress {
-    service_progress(state, &LeaderState::default(), service.id)
+    let mut progress = service_progress(state, &LeaderState::default(), service.id);
+    // A stack that wakes must wait for a service without any task.
+    if progress.running > 0 || state.stack_of_service(service).is_some_and(StackContent::is_open) {
+        accept_absent_replicas(state, service, &mut progress);
+    }
+    progress
 }
 
 /// Returns whether the newest revision wants the rollback of this service. A deploy does so if the
@@ -170,14 +148,10 @@ pub(super) fn is_satisfied(state: &State, dependency: &pb::Dependency) -> bool {
     let progress = stored_progress(state, service);
     let served = progress.running + progress.done;
     let is_met = match dependency.condition() {
-        _ if is_replacing_tasks(service) => false,
+        _ if is_replacing_tasks(service, &progress) => false,
         DependencyCondition::Started => progress.converged || served > 0,
-        DependencyCondition::Healthy => {
-            progress.converged
-                || (served > 0 && served >= progress.desired)
-                || lacks_only_nodes(state, service, &progress)
-        }
-        DependencyCondition::Completed => progress.converged && progress.running == 0,
+        DependencyCondition::Healthy => progress.converged || (served > 0 && served >= progress.desired),
+        DependencyCondition::Completed => progress.converged && progress.running == 0 && served >= progress.desired,
     };
     let is_rollback = stack.is_some_and(|stack| expects_rollback(stack, service));
     // A wake has no update whose failure could end the wait.
@@ -226,9 +200,16 @@ fn is_waiting_itself(state: &State, service: &Service) -> bool {
     state.is_update_deferred(service) || state.is_held_by_stack(service)
 }
 
-/// Returns whether old tasks of the service may still answer, or its new ones have not proved themselves.
-fn is_replacing_tasks(service: &Service) -> bool {
+/// Returns whether old tasks of the service may still answer, or its new ones are not ready. Its dependents need not wait for
+/// its monitor time, because a later failure rolls all of them back.
+fn is_replacing_tasks(service: &Service, progress: &pb::ServiceProgress) -> bool {
+    let runs_only_new_tasks = progress.leftover == 0 && progress.running > 0 && progress.running >= progress.desired;
     match &service.update_status {
+        Some(status)
+            if status.state == model::UpdateState::Updating && status.failure.is_none() && runs_only_new_tasks =>
+        {
+            service.has_written_monitor() && status.replaces
+        }
         Some(status) => status.replaces && status.state != model::UpdateState::Completed,
         None => !service.spec.mode.is_job() && service.spec_version > 1,
     }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use prost::Message;
-use skep_proto::model::stack::StackContent;
+use skep_proto::model::stack::{StackContent, recorded_specs};
 use skep_proto::model::{Mode, Moment, OnChange, Service, ServiceSpec, TaskSpec, UpdateState};
 use skep_proto::pb::{self, StackOrigin, StackState};
 
@@ -53,11 +53,6 @@ impl StackDraft<'_> {
         let live = with_specs(pb::StackRevision::default(), self.live.values().map(|service| &service.spec));
         plain(&live) != plain(revision)
     }
-}
-
-/// Returns the specs of a revision, or none if they cannot be read.
-pub(crate) fn recorded_specs(revision: &pb::StackRevision) -> Vec<pb::ServiceSpec> {
-    pb::StackSnapshot::decode(revision.snapshot.clone()).unwrap_or_default().services
 }
 
 /// Returns the spec that a revision has for a service.

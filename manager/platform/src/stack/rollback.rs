@@ -8,7 +8,9 @@ use super::database_image;
 use super::draft::{StackDraft, StackTransaction, keep_scaled_replicas};
 use super::objects::used_by;
 use super::revision::without_counters;
+use super::rollback_target::{DefaultTarget, default_target};
 use crate::images::records::lost_image;
+use crate::releases::can_keep_replicas;
 use crate::releases::steps::{current_run, step_names};
 use skep_manager_state::store::{Change, State, put_login};
 use skep_manager_swarm::data::review::{SpecChange, SpecOrigin};
@@ -30,20 +32,30 @@ pub fn rollback(
     let draft = StackDraft::new(state, &request.name, seed).without_known_notices();
     let stack =
         draft.history().ok_or_else(|| refuse("it has no history; only `skep stack deploy` records one".to_owned()))?;
-    let was_changed_later =
-        |newest: &pb::StackRevision| newest.state() == pb::StackState::Completed && draft.has_changed_since(newest);
+    let (name, see) = (&request.name, format!("see `skep stack history {}`", request.name));
     let target = match request.revision {
-        // Undo only the changes made after the last deploy, for example by `skep service update`.
-        // The newest revision holds the service specs from before those changes.
-        0 if stack.revisions.last().is_some_and(was_changed_later) => stack.revisions.last(),
-        0 => stack.last_wanted(),
-        number => stack.revisions.iter().find(|revision| revision.number == number),
+        0 => match default_target(state, name, stack) {
+            DefaultTarget { revision: Some(target), doubt: None } => target,
+            DefaultTarget { revision: Some(target), doubt: Some(doubt) } => {
+                let command = format!("skep stack rollback --to {} {name}", target.number);
+                return Err(refuse(format!("{doubt}; `{command}` returns to the release before the one that runs")));
+            }
+            DefaultTarget { revision: None, .. } => {
+                let changed = stack
+                    .revisions
+                    .last()
+                    .filter(|it| it.state() == pb::StackState::Completed && draft.has_changed_since(it));
+                let undo = |it: &pb::StackRevision| {
+                    format!("`skep stack rollback --to {} {name}` undoes the changes by hand", it.number)
+                };
+                return Err(refuse(format!("no earlier release was completed; {}", changed.map_or(see, undo))));
+            }
+        },
+        number => {
+            let found = stack.revisions.iter().find(|revision| revision.number == number);
+            found.ok_or_else(|| refuse(format!("its history has no revision {number}; {see}")))?
+        }
     };
-    let missing = match request.revision {
-        0 => "no earlier revision was completed".to_owned(),
-        number => format!("its history has no revision {number}"),
-    };
-    let target = target.ok_or_else(|| refuse(format!("{missing}; see `skep stack history {}`", request.name)))?;
     if let Some(fault) = fault_of(target) {
         return Err(refuse(format!(
             "revision {} {fault}; choose a completed one from `skep stack history {}`, or deploy its files again",
@@ -114,6 +126,9 @@ pub(super) fn restore(
         }
         keep_scaled_replicas(live.map(last_autoscaled_spec), &mut spec);
         if ended.is_none() {
+            if let Some(live) = live.filter(|live| can_keep_replicas(state, &live.spec, &spec)) {
+                spec.mode = live.spec.mode;
+            }
             draft.keep_open_ports(&mut spec);
         }
         // Revisions of earlier releases have their steps as services.
@@ -226,16 +241,27 @@ fn differs_only_by_counters(live: &ServiceSpec, wanted: &ServiceSpec) -> bool {
     plain(live) == plain(wanted)
 }
 
-/// Converts an update into a rollback if the new spec equals the service's previous spec. The
-/// service then uses its `rollback_config`.
+/// Converts an update into a rollback if the service has had the new spec, apart from its number of replicas. The service
+/// then uses its `rollback_config`.
 fn use_rollback_settings(state: &State, change: &mut Change) {
     let Change::UpdateService { service, if_version, spec } = change else { return };
-    if let Some(live) = state.service(*service).filter(|live| live.previous_spec.as_deref() == Some(&**spec)) {
-        *change = Change::RollbackService {
+    let Some(live) = state.service(*service) else { return };
+    let restores = |to: u64| {
+        let earlier = live.past_spec(to)?;
+        let keeps_replicas = spec.mode == live.spec.mode && can_keep_replicas(state, &live.spec, earlier);
+        let mode = if keeps_replicas { spec.mode } else { earlier.mode };
+        let is_same = **spec == ServiceSpec { mode, ..earlier.clone() }
+            && (to + 1 == live.spec_version || spec.autoscale.is_none());
+        is_same.then_some(Change::RollbackService {
             service: *service,
             if_version: *if_version,
-            to: live.spec_version - 1,
+            to,
             cause: None,
-        };
+            keeps_replicas,
+        })
+    };
+    let earlier = live.history.past.iter().rev().map(|record| record.spec_version);
+    if let Some(rollback) = [live.spec_version - 1].into_iter().chain(earlier).find_map(restores) {
+        *change = rollback;
     }
 }

@@ -14,8 +14,11 @@ use super::progress::pause_after_check;
 use crate::guard::leader_record;
 use crate::releases::Trials;
 use crate::routes::EdgeAccess;
-use skep_manager_state::store::{Change, ChangedObjects, ProposeError, Refusal, State, Store, Topics, Transaction};
+use skep_manager_state::store::{
+    Change, ChangedObjects, Fetches, ImageSupply, ProposeError, Refusal, State, Store, Topics, Transaction,
+};
 use skep_manager_state::sys;
+use skep_manager_swarm::updates::ReleaseGate;
 
 /// Interval between full checks of all stacks.
 const CHECK_PERIOD: Duration = Duration::from_secs(30);
@@ -85,10 +88,11 @@ async fn run_round(store: &Store, changed: &ChangedObjects, due: &mut DueRollbac
             let findings = store.edges().findings.borrow().clone();
             let state = store.read();
             let overdue = store.leader_state().notes.overdue_services(&state);
+            let gate = failed_pull(&state, &store.leader_state().fetches, &name);
             (
                 advance_through(
                     &state,
-                    (&name, &state.stack_gate(&name, &findings)),
+                    (&name, &gate.unwrap_or_else(|| state.stack_gate(&name, &findings))),
                     &overdue,
                     sys::now(),
                     sys::seed(),
@@ -116,6 +120,13 @@ async fn run_round(store: &Store, changed: &ChangedObjects, due: &mut DueRollbac
         sleep(pause).await;
     }
     result
+}
+
+/// Returns the failure of a deploy for which a node cannot get an image.
+fn failed_pull(state: &State, fetches: &Fetches, name: &str) -> Option<ReleaseGate> {
+    let (object, stack) = state.stack(name)?;
+    let (revision, ImageSupply::Failed(_, why)) = fetches.by_stack.get(&object.spec.name)? else { return None };
+    (*revision == stack.revisions.last()?.number).then(|| ReleaseGate::Failed(why.clone()))
 }
 
 /// Returns whether the changes remove a service or some of its replicas.

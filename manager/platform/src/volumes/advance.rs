@@ -11,7 +11,7 @@ use skep_proto::pb;
 
 use super::Handover;
 use super::start::{VolumeGroup, check_complete};
-use skep_manager_state::store::{Change, State};
+use skep_manager_state::store::{Change, ImageSupply, State};
 
 /// A move fails if it makes no progress for this long. The nodes notice a silent connection much
 /// sooner, so this limit only has to leave enough time for the sync of a slow disk.
@@ -20,7 +20,17 @@ pub(super) const STALL_MAX: Duration = Duration::from_secs(5 * 60);
 /// Returns the changes of the next step of a move, for one transaction. `led_since` is the time when
 /// this manager became the leader.
 #[must_use]
-pub fn advance(state: &State, it: &VolumeMove, (now, led_since): (Moment, Moment)) -> Vec<Change> {
+pub fn advance(state: &State, it: &VolumeMove, times: (Moment, Moment)) -> Vec<Change> {
+    advance_with(state, it, ImageSupply::Ready, times)
+}
+
+/// Like [`advance`], for a move whose target may lack the images of the users.
+pub(super) fn advance_with(
+    state: &State,
+    it: &VolumeMove,
+    images: ImageSupply,
+    (now, led_since): (Moment, Moment),
+) -> Vec<Change> {
     let set = |next| vec![Change::SetVolumeMove(Box::new(next))];
     if it.has_ended() {
         let is_removed = !it.is_source_done && state.node(it.source).is_none();
@@ -41,7 +51,11 @@ pub fn advance(state: &State, it: &VolumeMove, (now, led_since): (Moment, Moment
     match it.phase {
         MovePhase::Queued if state.volume_moves().any(|other| goes_first(other, it)) => Vec::new(),
         MovePhase::Queued => set(it.in_phase(MovePhase::Checking)),
-        MovePhase::Checking if it.is_target_done && has_daemons => set(it.in_phase(MovePhase::Stopping)),
+        MovePhase::Checking if it.is_target_done && has_daemons => match images {
+            ImageSupply::Ready => set(it.in_phase(MovePhase::Stopping)),
+            ImageSupply::Fetching(_) => Vec::new(),
+            ImageSupply::Failed(_, why) => set(it.failed(why)),
+        },
         MovePhase::Stopping if tasks.is_empty() => set(it.in_phase(MovePhase::Copying)),
         MovePhase::Stopping if has_daemons && tasks.iter().any(|task| task.desired.is_live()) => {
             Handover::Move(it).stop(state, &tasks)

@@ -1,13 +1,16 @@
 //! The leader's loop for moves of volumes. It waits for changes, and proposes the next step of each
 //! move.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_proto::chain::chain;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::advance::advance;
+use super::Handover;
+use super::advance::advance_with;
+use crate::images::prefetch::handover_supply;
 use skep_manager_state::store::{ProposeError, Store, Topics, Transaction};
 use skep_manager_state::sys;
 
@@ -40,7 +43,9 @@ async fn advance_moves(store: &Store) {
         }
         let steps: Vec<Transaction> = {
             let (state, at) = (store.read(), sys::now());
-            let steps = state.volume_moves().map(|it| advance(&state, it, (at, led_since)));
+            let fetches = Arc::clone(&store.leader_state().fetches);
+            let images = |it| handover_supply(&state, Handover::Move(it), &fetches);
+            let steps = state.volume_moves().map(|it| advance_with(&state, it, images(it), (at, led_since)));
             steps.filter(|changes| !changes.is_empty()).map(|changes| Transaction { changes, at }).collect()
         };
         if steps.is_empty() {

@@ -53,7 +53,7 @@ fn drain_does_not_wait_for_tasks_on_a_node_that_is_down() {
     world.report(new, TaskState::Running);
     let progress = progress_of(&world, 1);
     assert_eq!((progress.converged, progress.remaining, progress.unconfirmed), (true, 0, 1));
-    world.set_desired(old[0], skep_proto::model::DesiredState::Shutdown);
+    world.set_desired(old[0], DesiredState::Shutdown);
     world.report(old[0], TaskState::Shutdown);
     assert_eq!(progress_of(&world, 1).unconfirmed, 0);
 }
@@ -67,7 +67,7 @@ fn node_progress_explains_why_tasks_remain_on_a_drained_node() {
     world.place();
     assert_eq!(reasons(&progress_of(&world, 1))[0].2, "its replacement on n2 is assigned");
     world.report(new, TaskState::Running);
-    world.set_desired(old[0], skep_proto::model::DesiredState::Shutdown);
+    world.set_desired(old[0], DesiredState::Shutdown);
     let progress = progress_of(&world, 1);
     assert_eq!((progress.remaining, progress.starting, reasons(&progress)[0].2), (1, 0, "is being stopped"));
     world.report(old[0], TaskState::Shutdown);
@@ -92,7 +92,7 @@ fn drain_progress_shows_how_many_tasks_must_keep_running() {
 fn drain_is_complete_only_when_the_replacement_tasks_are_running() {
     let (mut world, service, old) = drained();
     replace(&mut world, service, old[0]);
-    world.set_desired(old[0], skep_proto::model::DesiredState::Shutdown);
+    world.set_desired(old[0], DesiredState::Shutdown);
     world.report(old[0], TaskState::Shutdown);
     let progress = progress_of(&world, 1);
     assert_eq!((progress.remaining, progress.starting, progress.converged), (0, 1, false));
@@ -136,8 +136,31 @@ fn node_activation_waits_for_a_global_task_that_is_stopping() {
     let task = world.task(service, Slot::Node(node_id(1)));
     world.place();
     world.report(task, TaskState::Running);
-    world.set_desired(task, skep_proto::model::DesiredState::Shutdown);
+    world.set_desired(task, DesiredState::Shutdown);
     assert!(!progress_of(&world, 1).converged);
     world.report(task, TaskState::Shutdown);
     assert_eq!(progress_of(&world, 1).starting, 1);
+}
+
+#[test]
+fn drain_fails_if_no_other_node_gets_the_image_of_a_task_that_stops_first() {
+    let mut world = World::new(1);
+    world.create_cluster(5);
+    let mut spec = replicated(1);
+    spec.task.on_disconnect = skep_proto::model::OnDisconnect::StopAfter(std::time::Duration::from_secs(30));
+    let service = world.create(spec);
+    let old = world.task(service, Slot::Replica(1));
+    world.place();
+    world.report(old, TaskState::Running);
+    world.set_availability(1, Availability::Drain);
+    world.apply(vec![crate::fixture::nodes(2).remove(1)]);
+    assert!(reasons(&progress_of(&world, 1))[0].2.ends_with("has its image"));
+
+    let images = skep_manager_state::store::ImageSet::of(service, &world.service(service).spec.task.container);
+    let by_node = [((images, node_id(2)), ImageSupply::Failed(node_id(2), "node b is full".to_owned()))].into();
+    let fetches = skep_manager_state::store::Fetches { by_node, ..Default::default() }.into();
+    let mut leader_state = LeaderState::default();
+    leader_state.fetches = fetches;
+    let progress = node_progress(&world.state, &leader_state, node_id(1));
+    assert_eq!((progress.failed, reasons(&progress)[0].2), (1, "stays, because node b is full"));
 }

@@ -383,16 +383,26 @@ impl Control for ControlService {
 
     async fn deploy_stack(&self, request: Request<pb::DeployStackRequest>) -> RpcResult<pb::StackPlan> {
         let (store, mut request) = self.admit(request)?;
-        let warnings = specs::complete_stack(&store, &mut request)?;
-        stack::await_copied_files(&store, &request).await;
-        Ok(Response::new(warnings.add_to(stack::apply(&store, &request).await?)))
+        let name = request.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
+        let deploying = async {
+            let warnings = specs::complete_stack(&store, &mut request)?;
+            stack::await_copied_files(&store, &request).await;
+            Ok(Response::new(warnings.add_to(stack::apply(&store, &request).await?)))
+        };
+        let result = deploying.await;
+        stack::note_deploy(&store, &name, result.is_err()).await;
+        result
+    }
+
+    async fn note_failed_deploy(&self, request: Request<pb::RefRequest>) -> RpcResult<pb::Empty> {
+        let (store, request) = self.admit(request)?;
+        stack::note_deploy(&store, &request.r#ref, true).await;
+        Ok(Response::new(pb::Empty {}))
     }
 
     async fn get_rollback_plan(&self, request: Request<pb::RollbackStackRequest>) -> RpcResult<pb::StackPlan> {
         let request = self.authorize(request)?;
-        let mut plan = stack::plan_restore(&self.store.read(), &request)?.plan;
-        plan.steps.iter_mut().for_each(|step| (step.before, step.after) = (None, None));
-        Ok(Response::new(plan))
+        Ok(Response::new(stack::plan_restore(&self.store.read(), &request)?.plan))
     }
 
     async fn rollback_stack(&self, request: Request<pb::RollbackStackRequest>) -> RpcResult<pb::StackPlan> {

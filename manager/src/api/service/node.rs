@@ -17,6 +17,7 @@ use skep_manager_state::store::{CallStore, Change, LeaderState, State, StoreView
 use skep_manager_state::sys;
 use skep_manager_swarm::data::explain::bound_data;
 use skep_manager_swarm::requests::node_removal::check_removal;
+use skep_proto::model::data::is_path;
 
 /// Maximum interval between progress checks while a client watches a node.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -46,8 +47,10 @@ pub(super) fn get(
 ) -> Result<pb::NodeEntry, ApiError> {
     let (state, leader_state) = (store.read(), store.leader_state());
     let node = lookup::node(&state, word)?;
-    let bound_data = bound_data(state.claims_needed_on(node.id));
-    Ok(pb::NodeEntry { bound_data, ..node_entry(peers, node, &state, &leader_state, connected) })
+    let bound_data =
+        bound_data(state.claims_needed_on(node.id).into_iter().filter(|it| it.is_filled() || is_path(&it.source)));
+    let pinned_services = skep_manager_swarm::successors::pinned_services(&state, node.id, sys::now());
+    Ok(pb::NodeEntry { bound_data, pinned_services, ..node_entry(peers, node, &state, &leader_state, connected) })
 }
 
 pub(super) fn watch(store: &StoreView, word: &str) -> Result<ReplyStream<pb::NodeProgress>, ApiError> {
@@ -94,7 +97,7 @@ pub(super) async fn remove(
     request: pb::RemoveNodeRequest,
 ) -> Result<(), ApiError> {
     let change = |state: &State| {
-        let node = lookup::node(state, &request.r#ref)?;
+        let node = lookup::node_to_remove(state, &request.r#ref)?;
         check_removal(state, node, request.force)?;
         check_majority_without(peers, node)?;
         Ok(Change::RemoveNode { node: node.id, if_version: node.meta.version })
@@ -140,6 +143,7 @@ fn node_entry(
         load: leader_state.load.machine(node.id),
         short_of_memory_ms: leader_state.load.short_of_memory_ms(node.id),
         bound_data: Vec::new(),
+        pinned_services: Vec::new(),
         copy_address: leader_state.copy_address(node.id, sys::now()).unwrap_or_default().to_owned(),
         history_hours: leader_state.load.history_hours(node.id),
         data_disks: leader_state.load.data_disks(node.id).to_vec(),

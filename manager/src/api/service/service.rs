@@ -227,24 +227,21 @@ pub(super) async fn rollback(
     store: &CallStore,
     request: pb::RollbackServiceRequest,
 ) -> Result<pb::ServiceReply, ApiError> {
-    let has_target = request.to_spec_version != 0;
     let mut reply = restore_spec(store, request).await?;
     if let Some(spec) = reply.service.as_ref().and_then(|service| service.spec.as_ref()) {
         let state = store.read();
         reply.warnings.extend(routes::just_lost_rules(&state, &spec.name));
-        let service = state.service_by_name(&spec.name).filter(|_| !has_target);
-        reply.warnings.extend(service.and_then(|service| rollout::undone_restart(service)));
     }
     Ok(reply)
 }
 
 async fn restore_spec(store: &CallStore, request: pb::RollbackServiceRequest) -> Result<pb::ServiceReply, ApiError> {
-    let to = (request.to_spec_version != 0).then_some(request.to_spec_version);
     if request.version == 0 {
-        return change_rollout(store, &request.r#ref, |state, service| checked_rollback(state, service, to)).await;
+        return change_rollout(store, &request.r#ref, |state, service| checked_rollback(state, service, &request))
+            .await;
     }
     let service = Service::clone(lookup::service(&store.read(), &request.r#ref)?);
-    let mut change = checked_rollback(&store.read(), &service, to)?;
+    let mut change = checked_rollback(&store.read(), &service, &request)?;
     let warnings = data::admit_rollback(&store.read(), &service, &change)?;
     if let Change::RollbackService { if_version, .. } = &mut change {
         *if_version = request.version;
@@ -272,7 +269,9 @@ pub(super) fn history(store: &StoreView, word: &str) -> Result<pb::ServiceHistor
     let state = store.read();
     let service = lookup::service(&state, word)?;
     let mut specs = rollout::history(service);
+    let before_release = skep_manager_platform::releases::version_before_release(&state, service);
     for record in &mut specs {
+        record.is_before_release = before_release == Some(record.spec_version);
         let release = Release::Service { id: service.id, spec_version: record.spec_version };
         state.release_failure(release).clone_into(&mut record.failure);
     }

@@ -13,9 +13,10 @@ use super::verdict::ProgressWatch;
 use crate::api::{ApiError, data, lookup};
 use skep_manager_platform::follow::deploys;
 use skep_manager_platform::stack::progress::pause_after_check;
-use skep_manager_platform::stack::{StackTransaction, deploy, notices, rollback};
+use skep_manager_platform::stack::{StackTransaction, deploy, note_failed_deploy, notices, rollback};
 use skep_manager_state::store::{
-    CallStore, Exemption, FileError, NetworkRefusal, ProposeError, Refusal, State, StoreView, Topics, Transaction,
+    CallStore, Change, Exemption, FileError, NetworkRefusal, ProposeError, Refusal, State, StoreView, Topics,
+    Transaction,
 };
 use skep_manager_state::sys;
 
@@ -65,17 +66,24 @@ pub(super) async fn apply(store: &CallStore, request: &pb::DeployStackRequest) -
         let planned = deploys::plan(state, &author, request, sys::now(), sys::seed())?;
         Ok(deploys::record(state, &author, request, planned, sys::now()))
     };
-    let plan = propose_stack(store, ("deploy", name), plan).await?;
+    let mut plan = propose_stack(store, ("deploy", name), plan).await?;
+    plan.steps.iter_mut().for_each(|step| (step.before, step.after) = (None, None));
     if request.seen_notices.is_some() {
-        remember_notices(store, name, &plan.lasting_notices).await;
+        // If this fails, the next deploy repeats the notices.
+        store_note(store, |state| notices::remember(state, name, &plan.lasting_notices)).await;
     }
     Ok(plan)
 }
 
-/// Stores which notices a deploy has had. If this fails, the next deploy repeats them.
-async fn remember_notices(store: &StoreView, stack: &str, ids: &[u64]) {
+/// Stores whether the last deploy of a stack has failed before it began.
+pub(super) async fn note_deploy(store: &StoreView, stack: &str, has_failed: bool) {
+    store_note(store, |state| note_failed_deploy(state, stack, has_failed)).await;
+}
+
+/// Stores a fact about a deploy in the labels of its stack.
+async fn store_note(store: &StoreView, note: impl Fn(&State) -> Option<Change>) {
     for _ in 0..TRIES_MAX {
-        let Some(change) = notices::remember(&store.read(), stack, ids) else { return };
+        let Some(change) = note(&store.read()) else { return };
         let transaction = Transaction { changes: vec![change], at: sys::now() };
         match store.unreviewed(Exemption::SeenNotices).propose(transaction).await {
             Err(ProposeError::Refused(refusal)) if is_outdated(&refusal) => {}
@@ -113,7 +121,7 @@ async fn propose_stack(
     loop {
         tries += 1;
         let author = store.author();
-        let StackTransaction { changes, mut plan } = {
+        let StackTransaction { changes, plan } = {
             let state = store.read();
             let mut transaction = plan(&state)?;
             transaction.sign(&author);
@@ -125,7 +133,6 @@ async fn propose_stack(
             let problem = format!("{subject}: failed to {message}");
             return Err(ApiError::Stack { action, name: name.to_owned(), problem });
         }
-        plan.steps.iter_mut().for_each(|step| (step.before, step.after) = (None, None));
         if changes.is_empty() {
             return Ok(plan);
         }

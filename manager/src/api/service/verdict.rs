@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::api::late_verdict::{service_change, service_verdict, stack_change};
-use crate::api::service_progress::{follows_failure, service_progress, watch_restarts};
+use crate::api::service_progress::{accept_absent_replicas, follows_failure, service_progress, watch_restarts};
 use skep_manager_platform::releases::release_version;
 use skep_manager_platform::routes::RouteListing;
 use skep_manager_platform::stack::progress::{failure, newest_verdict, stack_progress};
@@ -67,6 +67,8 @@ impl ProgressWatch {
         let state = store.read();
         let mut progress = service_progress(&state, &store.leader_state(), id);
         progress.warnings = store.leader_state().notes.kills(self.began, |it| it.service == id);
+        let absent = state.service(id).and_then(|service| accept_absent_replicas(&state, service, &mut progress));
+        progress.warnings.extend(absent);
         self.complete(&state, state.service(id).map(|service| (&**service, &mut progress)).into_iter().collect());
         progress
     }

@@ -151,7 +151,15 @@ async fn update(mut call: Call) -> Answer {
         }
         let (r#ref, version) = (id.clone(), stored.meta.map_or(0, |meta| meta.version));
         let written = if is_rollback {
-            daemon.control().rollback_service(pb::RollbackServiceRequest { r#ref, version, ..Default::default() }).await
+            daemon
+                .control()
+                .rollback_service(pb::RollbackServiceRequest {
+                    r#ref,
+                    version,
+                    as_in_docker: true,
+                    ..Default::default()
+                })
+                .await
         } else {
             let request = pb::UpdateServiceRequest {
                 r#ref,

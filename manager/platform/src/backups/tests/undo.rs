@@ -58,7 +58,7 @@ fn rollback_does_not_shorten_the_retention() {
     lead(&mut world);
     let service = only_service(&world);
     let if_version = world.service(service).meta.version;
-    world.apply(vec![Change::RollbackService { service, if_version, to: 1, cause: None }]);
+    world.apply(vec![Change::RollbackService { service, if_version, to: 1, cause: None, keeps_replicas: false }]);
     assert_eq!(world.service(service).spec.labels[POLICY_LABEL], "keep=last:2");
     assert!(keeps_long(&mut world));
 }

@@ -46,7 +46,7 @@ impl Site {
     fn undo_service(&mut self) {
         let web = self.world.state.services().next().unwrap();
         let (service, if_version, to) = (web.id, web.meta.version, web.spec_version - 1);
-        self.world.apply(vec![Change::RollbackService { service, if_version, to, cause: None }]);
+        self.world.apply(vec![Change::RollbackService { service, if_version, to, cause: None, keeps_replicas: false }]);
         self.world.wait(MINUTE);
     }
 

@@ -50,7 +50,7 @@ fn name_field(method: &str) -> Option<(&'static str, &'static str)> {
         "UpdateObject" | "RemoveObject" | "AddObjectVersion" => ("object", "ref"),
         "RunJob" | "ControlUpdate" | "RebindData" => ("service", "ref"),
         "DeployCompose" | "GetRollbackPlan" | "RollbackStack" => ("stack", "name"),
-        "RemoveStack" => ("stack", "ref"),
+        "RemoveStack" | "NoteFailedDeploy" => ("stack", "ref"),
         "ListStackVolumes" => ("stack", "stack"),
         "UpdateNode" | "RemoveNode" => ("node", "ref"),
         "CreateApiToken" => ("token", "name"),

@@ -147,6 +147,12 @@ impl<'a> ReleaseScope<'a> {
         failed.max_by_key(|task| task.status.applied_at).filter(|task| task.status.applied_at >= began)
     }
 
+    /// Returns whether a user has paused a route in the stack of a service. The edge then answers 503 on purpose.
+    pub(super) fn has_paused_route(&self, service: &Service) -> bool {
+        let stack = stack_of(&service.spec.labels).unwrap_or_default();
+        self.state.pauses().any(|pause| pause.stack.eq_ignore_ascii_case(stack))
+    }
+
     /// Returns whether a node starts a task of a service. The store rarely has the state STARTING.
     pub(super) fn is_warming_up(&self, service: &Service) -> bool {
         let mut wanted = self.state.tasks_of(service.id).filter(|task| task.desired == DesiredState::Running);

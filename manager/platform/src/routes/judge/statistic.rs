@@ -157,6 +157,9 @@ pub(super) struct RouteRequests {
     answers_in_a_row: u64,
     /// The last time at which a request was open that the old version would probably have answered.
     slow_request_at: Option<Moment>,
+    /// Number of the requests that the edge itself has answered with an error, because no task took them. They are no
+    /// evidence against the new version.
+    pub(super) unserved: u64,
 }
 
 impl RouteRequests {
@@ -309,8 +312,12 @@ impl RouteRequests {
     /// Says how the requests of the new version have ended, if it has had any.
     pub(super) fn summary(&self) -> Option<String> {
         let all = self.paths.values().map(|path| path.with_hanging(path.certain)).reduce(Add::add);
-        let RequestCounts { requests, failures } = all.filter(|it| it.requests > 0)?;
+        let RequestCounts { requests, failures } = all.unwrap_or_default();
+        let requests = Some(requests + self.unserved).filter(|count| *count > 0)?;
         let result = match (failures, self.failures(false)) {
+            (failures, _) if self.unserved > 0 => {
+                format!("{} failed, {} of them because no task was ready", failures + self.unserved, self.unserved)
+            }
             (0, _) if self.refusals().is_some() => "none with 5xx".to_owned(),
             (0, _) => "none failed".to_owned(),
             (_, own) if own.is_empty() => format!("{failures} failed as before: {}", self.failures(true)),

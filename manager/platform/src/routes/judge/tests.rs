@@ -248,7 +248,7 @@ fn route_fails_only_if_it_has_answered_before() {
         (Status(404), Status(503), "GET a.test/ got 503"),
         (Status(302), Status(400), "GET a.test/ got 400"),
         (Status(200), NoResponse(ProbeFailure::Silent), "no response in time"),
-        (Status(200), refused, "no connection on port 80"),
+        (Status(200), refused, "accepts no connection for a.test, on the port at which the earlier one answered"),
         (Status(200), garbled, "check the protocol"),
         (SilentNode, garbled, "check the protocol"),
         (SilentNode, Status(500), ""),
@@ -585,6 +585,21 @@ fn success_says_what_it_has_seen() {
         assert!(report.judged.contains(judged), "{report:?}");
         assert!(warnings.contains(warning) && warnings.is_empty() == warning.is_empty(), "{report:?}");
     }
+}
+
+#[test]
+fn success_counts_the_requests_that_no_task_took() {
+    let unserved = pb::RequestRecord { task: String::new(), ..visit("POST /cart", 503) };
+    let mut shop = Shop::new();
+    let old = shop.world.running(shop.web)[0].id;
+    shop.begin(shop.web, Status(200), |_| {});
+    shop.world.set_desired(old, DesiredState::Shutdown);
+    shop.world.report(old, TaskState::Shutdown);
+    start_task(&mut shop.world, shop.web);
+    shop.serve(After, &[unserved], TICK);
+    shop.serve(After, &[visit("POST /cart", 200)], PATIENCE / 2);
+    assert_eq!(shop.play(After, Status(200)).0, Finding::Passed(After));
+    assert!(shop.report().judged.contains("of them because no task was ready"), "{:?}", shop.report());
 }
 
 #[test]

@@ -21,6 +21,9 @@ use skep_manager_swarm::updates::TrialStage;
 /// The time between two readings of the logs for a release that has failed.
 const FAILED_PAUSE: Duration = Duration::from_secs(5);
 
+/// A task that refuses connections on an unchanged port has this long to end by itself.
+const CRASH_TIME_MAX: Duration = Duration::from_secs(20);
+
 /// A message names so many routes, and so many bytes of a task's error.
 const ROUTES_SHOWN: usize = 5;
 const ERROR_BYTES_MAX: usize = 120;
@@ -252,6 +255,10 @@ impl ReleaseTrial {
             Some((earlier, _)) if earlier == route.route => Excuse::All,
             _ => Excuse::AllButProtocol,
         };
+        let is_closed = |last: pb::ProbeResult| {
+            let has_same_port = before.is_some_and(|(earlier, it)| earlier == route.route && is_answer(it));
+            has_same_port && last.failure() == ProbeFailure::Unreachable && !route.route.https
+        };
         let id = (route.service, route.route.key());
         let check = self.checks.entry(id).or_insert_with(|| RouteCheck::new(route.route, None, now));
         let probe =
@@ -263,11 +270,19 @@ impl ReleaseTrial {
             }
             CheckState::Unheard if demand == Demand::Nothing || !scope.is_at_rest => return Verdict::Passed,
             CheckState::Unheard | CheckState::Probing => Verdict::Waiting(TrialWait::Probe),
+            // A program may close its port some seconds before it crashes, and the crash says more.
+            CheckState::Failed(last) if is_closed(last) && now < self.stage_since + CRASH_TIME_MAX => {
+                Verdict::Waiting(TrialWait::Probe)
+            }
             CheckState::Failed(last) => {
                 if before.is_some_and(|(_, it)| is_answer(it)) && !is_answer(last) && !self.broken.contains(&probe) {
                     self.broken.push(probe);
                 }
                 match explain(route.route, last, &check.end) {
+                    _ if is_closed(last) => Verdict::Misdirected(format!(
+                        "the new task accepts no connection for {}, on the port at which the earlier one answered; see its logs",
+                        route.route.key()
+                    )),
                     text if is_misdirected(last) => Verdict::Misdirected(text),
                     text => Verdict::Regressed(format!("{text}, but had an answer before the release")),
                 }

@@ -121,6 +121,8 @@ impl VisitLog {
                 _ => (is_beside_old().then_some(Side::Old), None),
             };
             let requests = self.routes.entry(route.key()).or_default();
+            let is_unserved = record.status == 503 && record.task.is_empty() && !scope.has_paused_route(service);
+            requests.unserved += u64::from(is_unserved && side != Some(Side::New));
             match side {
                 None => continue,
                 Some(Side::Old) => {
@@ -147,6 +149,8 @@ impl VisitLog {
                     requests.add_duration(&key, duration);
                 }
                 requests.add_new(&key, answer, warm_up, now);
+            } else {
+                requests.unserved += u64::from(is_unserved);
             }
         }
     }

@@ -224,8 +224,9 @@ fn no_rollback_leads_into_a_release_that_has_failed() {
     world.deploy(&files("v2", "bad"));
     world.run_stack(40);
     for name in ["api", "web"] {
-        let is_allowed = |to| checked_rollback(&world.state, world.named(name), to).is_ok();
-        assert_eq!([None, Some(2), Some(1)].map(is_allowed), [false, false, true], "{name}");
+        let request = |to_spec_version| pb::RollbackServiceRequest { to_spec_version, ..Default::default() };
+        let is_allowed = |to| checked_rollback(&world.state, world.named(name), &request(to)).is_ok();
+        assert_eq!([0, 2, 1].map(is_allowed), [false, false, true], "{name}");
     }
     let undo = pb::RollbackStackRequest { name: "shop".to_owned(), revision: 2 };
     let seed = world.seed();

@@ -58,7 +58,8 @@ impl World {
                 let found = findings(self);
                 let led_since = self.led_since;
                 let rules = crate::answers::judged_rules(&self.state, &Default::default(), found.clone()).rules;
-                let leader = orchestrator::LeaderMemory { led_since, node_arrived_at: led_since, rules: &*rules };
+                let leader =
+                    orchestrator::LeaderMemory { led_since, node_arrived_at: led_since, rules: &*rules, fetches: None };
                 let plan = orchestrator::plan_as_leader(&self.state, id, self.now, leader, seed);
                 self.commit(&plan.transactions);
             }

@@ -53,8 +53,6 @@ fn automatic_rollback_keeps_an_added_database_unless_it_was_renamed() {
         world.deploy(&request(vec![with_volume(service("db", "v1")), service("cache", "v1"), service("web", "bad")]));
         assert_eq!(world.stack_states(), [StackState::Completed, StackState::RolledBack, StackState::Completed]);
         assert_eq!(world.running_images(), running);
-        world.roll_stack_back(0);
-        assert_eq!(world.running_images(), running);
     }
 }
 
@@ -135,8 +133,10 @@ fn automatic_rollback_keeps_the_rotated_secret_of_an_unchanged_service() {
     world.run_stack(40);
     assert_eq!(world.stack_states(), [StackState::Completed, StackState::RolledBack, StackState::Completed]);
     assert_eq!(world.named("web").spec.task.container.secrets[0].version, Some(2));
-    world.roll_stack_back(0);
-    assert_eq!(world.named("web").spec.task.container.secrets[0].version, Some(2));
+    let undo = pb::RollbackStackRequest { name: "shop".to_owned(), revision: 0 };
+    let seed = world.seed();
+    let refusal = rollback(&world.state, &undo, world.now, seed).err().unwrap().to_string();
+    assert!(refusal.contains("is rolled back already"), "{refusal}");
 }
 
 #[test]
@@ -209,6 +209,6 @@ fn rollback_to_a_lost_image_is_refused() {
         let (undo, seed) = (pb::RollbackStackRequest { name: "shop".to_owned(), revision: 0 }, world.seed());
         let problems = rollback(&world.state, &undo, world.now, seed).unwrap().plan.problems;
         assert_eq!(problems.iter().any(|it| it.message.contains("the earlier image web")), is_lost, "{problems:?}");
-        assert_eq!(checked_rollback(&world.state, world.named("web"), None).is_err(), is_lost);
+        assert_eq!(checked_rollback(&world.state, world.named("web"), &Default::default()).is_err(), is_lost);
     }
 }

@@ -233,16 +233,14 @@ fn deploy_ends_if_a_job_never_succeeds_but_waits_while_it_runs() {
 #[test]
 fn deploy_ends_if_an_unchanged_dependency_never_runs() {
     let mut world = world();
-    world.deploy(&request(vec![service("db", "v1")]));
-    world.set_availability(1, skep_proto::model::Availability::Pause);
-    world.set_availability(2, skep_proto::model::Availability::Pause);
+    let db = edited(service("db", "v1"), |it| it.task.as_mut().unwrap().restart.as_mut().unwrap().delay_ms = 620_000);
+    world.deploy(&request(vec![db.clone()]));
     world.report(world.running(world.named("db").id)[0].id, TaskState::Failed);
     let dependencies = vec![pb::Dependency { service: "db".to_owned(), ..Default::default() }];
-    world.begin_deploy(&request(vec![service("db", "v1"), pb::StackService { dependencies, ..service("web", "v1") }]));
+    world.begin_deploy(&request(vec![db, pb::StackService { dependencies, ..service("web", "v1") }]));
     world.run_stack(610);
     let newest = world.state.stack("shop").unwrap().1.revisions.last().unwrap();
     assert_eq!((newest.state(), newest.message()), (StackState::Failed, "service db has made no progress for 600s"));
-    world.set_availability(1, skep_proto::model::Availability::Active);
-    world.run_stack(20);
+    world.run_stack(30);
     assert_eq!(world.stack_states(), [StackState::Completed; 2]);
 }
