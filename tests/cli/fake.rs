@@ -241,6 +241,10 @@ impl Control for FakeService {
         Err(Status::unimplemented("the fake daemon does not have this call"))
     }
 
+    async fn note_failed_deploy(&self, _: Request<pb::RefRequest>) -> Result<Response<pb::Empty>, Status> {
+        not_implemented()
+    }
+
     async fn restart_service(&self, _: Request<pb::RefRequest>) -> Result<Response<pb::ServiceReply>, Status> {
         Err(Status::unimplemented("the fake daemon does not have this call"))
     }

@@ -11,7 +11,7 @@ use crate::connect::{Daemon, resolve_self};
 use crate::error::{all, in_turn, split_results};
 use crate::exit::Exit;
 use crate::format::units::parse_duration;
-use crate::list::ListFlags;
+use crate::list::{ListFlags, collect};
 use crate::output::print;
 use crate::service::tasks::{TasksFlags, run as run_tasks};
 
@@ -128,10 +128,19 @@ async fn remove(daemon: &Daemon, flags: &NodeRemoveFlags) -> anyhow::Result<()> 
 /// set.
 async fn remove_one(daemon: &Daemon, word: &str, force: bool) -> anyhow::Result<bool> {
     let r#ref = resolve_self(daemon, word).await?;
-    let entry = if force { get(daemon, &r#ref).await? } else { pb::NodeEntry::default() };
+    let entry =
+        if force && !has_left(daemon, &r#ref).await? { get(daemon, &r#ref).await? } else { pb::NodeEntry::default() };
     let was_manager = entry.node.as_ref().is_some_and(|node| node.role() == pb::NodeRole::Manager);
     update::warn_about_data(word, &entry)?;
     daemon.control().remove_node(pb::RemoveNodeRequest { r#ref, force }).await?;
     print(&format!("{word}\n"))?;
     Ok(was_manager)
+}
+
+/// Returns whether a node with this hostname has left. The managers remove that one, and not its namesake.
+async fn has_left(daemon: &Daemon, name: &str) -> anyhow::Result<bool> {
+    let entries = collect(daemon.control().list_nodes(pb::ListNodesRequest::default()).await?.into_inner()).await?;
+    let is_named = |node: &pb::Node| node.description.as_ref().is_some_and(|it| it.hostname.eq_ignore_ascii_case(name));
+    let named = Vec::from_iter(entries.into_iter().filter_map(|entry| entry.node).filter(is_named));
+    Ok(named.len() > 1 && named.iter().flat_map(|node| &node.status).any(|it| it.down_cause() == pb::DownCause::Left))
 }

@@ -13,3 +13,4 @@ pub(crate) use command::{AvailabilityArg, NodeCommand, NodeRemoveFlags, run};
 pub(crate) use inspect::{get as get_node, node_id};
 pub(crate) use role::warn_about_two_managers;
 pub(crate) use update::{RoleArg, pause, retire};
+pub(crate) use update::{change_spec, until_tasks_follow};

@@ -1,7 +1,7 @@
 //! Interprets the progress of tasks after a node's availability has changed. Decides what to
 //! display, and explains why tasks have not moved or started. This file does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_proto::pb;
 
@@ -17,6 +17,8 @@ pub(super) struct TaskMoves {
     /// The total that the progress display shows. It is the highest number of tasks that still had
     /// to move or start, over all progress reports so far.
     total: u32,
+    /// The services that have had such a task.
+    services: BTreeSet<String>,
     last: pb::NodeProgress,
 }
 
@@ -24,12 +26,13 @@ impl TaskMoves {
     /// Stores the newest progress.
     pub(super) fn update(&mut self, progress: pb::NodeProgress) {
         self.total = self.total.max(open(&progress));
+        self.services.extend(progress.moves.iter().map(|task| task.service_name.clone()));
         self.last = progress;
     }
 
-    /// Returns whether all tasks have moved or started.
+    /// Returns whether all tasks have moved or started, or a drain cannot go on.
     pub(super) fn is_done(&self) -> bool {
-        self.last.converged
+        self.last.converged || (self.drains() && self.last.failed > 0)
     }
 
     /// Returns the lines for the display, or no lines if no task had to move or start.
@@ -40,8 +43,19 @@ impl TaskMoves {
         let done = self.total - open(&self.last).min(self.total);
         let verb = if self.drains() { "moved" } else { "started" };
         let overall = format!("overall progress: {done} out of {} tasks {verb}", self.total);
-        let tasks = self.last.moves.iter().map(|task| format!("{}: {}", place(task), without_advice(&task.reason)));
-        [overall].into_iter().chain(tasks).collect()
+        let is_whole = self.last.moves.len() >= open(&self.last) as usize;
+        let line = |name: &String| match self.last.moves.iter().find(|task| task.service_name == *name) {
+            Some(task) => Some(format!("{name}: {}", without_advice(&task.reason))),
+            None => is_whole.then(|| format!("{name}: {}", if self.drains() { "has left the node" } else { "runs" })),
+        };
+        [overall].into_iter().chain(self.services.iter().filter_map(line)).collect()
+    }
+
+    /// Returns a message if tasks that have waited for the node keep failing there, or if no other node gets the image of a task.
+    pub(super) fn failure(&self, node: &str) -> Option<String> {
+        let reasons = task_reasons(&self.last.moves).join("; ");
+        let what = if self.drains() { "drain node" } else { "start the tasks of node" };
+        (self.last.failed > 0).then(|| format!("{what} {node}: {reasons}; see `skep node ps {node}`"))
     }
 
     fn drains(&self) -> bool {
@@ -80,13 +94,13 @@ impl TaskMoves {
     }
 }
 
-/// Returns a wait for data without its cures, which the last message of the command has.
+/// Returns a wait for data without its cures. The node of a drain usually returns, so none of them fits.
 fn without_advice(reason: &str) -> &str {
     reason.split_once("; ").map(|(fact, _)| fact).filter(|fact| fact.contains(", which has ")).unwrap_or(reason)
 }
 
 fn open(progress: &pb::NodeProgress) -> u32 {
-    progress.remaining + progress.starting + progress.unschedulable
+    progress.remaining.max(progress.failed) + progress.starting + progress.unschedulable
 }
 
 /// Returns the name of a task in the format of `service ps`.
@@ -99,7 +113,7 @@ fn place(task: &pb::MoveProgress) -> String {
 fn task_reasons(moves: &[pb::MoveProgress]) -> Vec<String> {
     let mut by_reason: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for task in moves {
-        by_reason.entry(&task.reason).or_default().push(place(task));
+        by_reason.entry(without_advice(&task.reason)).or_default().push(place(task));
     }
     let mut reasons: Vec<(&str, Vec<String>)> = by_reason.into_iter().collect();
     // The most frequent reason comes first.
@@ -132,24 +146,24 @@ mod tests {
     }
 
     #[test]
-    fn drain_progress_has_one_line_per_remaining_task() {
+    fn drain_progress_has_one_line_per_service() {
         let mut moves = TaskMoves::default();
         moves.update(drain(2, vec![task(1, "is being stopped"), task(3, "its replacement on m3 is preparing")]));
         let lines = moves.lines();
         assert_eq!(lines[0], "overall progress: 0 out of 2 tasks moved");
-        assert_eq!(lines[1..], ["web.1: is being stopped", "web.3: its replacement on m3 is preparing"]);
+        assert_eq!(lines[1..], ["web: is being stopped"]);
         moves.update(drain(0, Vec::new()));
-        assert_eq!(moves.lines(), ["overall progress: 2 out of 2 tasks moved"]);
+        assert_eq!(moves.lines(), ["overall progress: 2 out of 2 tasks moved", "web: has left the node"]);
         assert!(moves.is_done());
     }
 
     #[test]
-    fn cures_of_a_wait_appear_only_in_the_last_warning() {
+    fn drain_offers_no_cure_for_a_wait() {
         let mut moves = TaskMoves::default();
         let wait = task(1, "waits for node m2, which has volume v and is drained; make the node active");
         moves.update(pb::NodeProgress { unschedulable: 1, ..drain(0, vec![wait]) });
-        assert_eq!(moves.lines()[1], "web.1: waits for node m2, which has volume v and is drained");
-        assert!(moves.warnings("m2")[0].ends_with("make the node active"));
+        assert_eq!(moves.lines()[1], "web: waits for node m2, which has volume v and is drained");
+        assert!(moves.warnings("m2")[0].ends_with("and is drained"));
     }
 
     #[test]

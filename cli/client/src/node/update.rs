@@ -153,8 +153,26 @@ async fn wait_for_tasks(daemon: &Daemon, id: &str, flags: &NodeUpdateFlags, dead
         }
     };
     done?;
-    moves.warnings(&flags.node).into_iter().try_for_each(|warning| print_to_stderr(&warning))?;
+    if let Some(message) = moves.failure(&flags.node) {
+        bail!(message);
+    }
+    if !flags.wait.quiet || flags.availability.is_some() {
+        moves.warnings(&flags.node).into_iter().try_for_each(|warning| print_to_stderr(&warning))?;
+    }
     Ok(Exit::Done)
+}
+
+/// Waits until the tasks have followed the availability of the node `id`, and prints nothing. Messages call it `name`.
+///
+/// # Errors
+/// If that fails, is interrupted, or takes longer than `limit`.
+pub(crate) async fn until_tasks_follow(daemon: &Daemon, name: &str, id: &str, limit: Duration) -> anyhow::Result<()> {
+    let wait = WaitFlags { detach: false, quiet: true, timeout: Some(limit) };
+    let flags = NodeUpdateFlags { wait, node: name.to_owned(), ..Default::default() };
+    if wait_for_tasks(daemon, id, &flags, wait.deadline()).await? != Exit::Done {
+        bail!("wait for the tasks: the command was interrupted");
+    }
+    Ok(())
 }
 
 /// Names the data that keeps services from running without this node.
@@ -171,12 +189,23 @@ pub(super) fn warn_about_data(node: &str, entry: &pb::NodeEntry) -> anyhow::Resu
 
 /// Changes the spec of the node and returns the node's id.
 async fn change(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Result<String> {
+    change_spec(daemon, &flags.node, |node| flags.edit(node.spec.unwrap_or_default())).await
+}
+
+/// Gives a node the spec that `edit` derives from its newest state, and returns its id.
+///
+/// # Errors
+/// If the change is rejected.
+pub(crate) async fn change_spec(
+    daemon: &Daemon,
+    word: &str,
+    edit: impl Fn(pb::Node) -> anyhow::Result<pb::NodeSpec>,
+) -> anyhow::Result<String> {
     let mut tries = 1;
     loop {
-        let node = get(daemon, &flags.node).await?.node.unwrap_or_default();
-        let id = meta_id(node.meta.as_ref());
-        let spec = flags.edit(node.spec.unwrap_or_default())?;
-        let version = node.meta.map_or(0, |meta| meta.version);
+        let node = get(daemon, word).await?.node.unwrap_or_default();
+        let (id, version) = (meta_id(node.meta.as_ref()), node.meta.as_ref().map_or(0, |meta| meta.version));
+        let spec = edit(node)?;
         let request = pb::UpdateNodeRequest { r#ref: id.clone(), version, spec: Some(spec) };
         match daemon.control().update_node(request).await {
             Ok(_) => return Ok(id),

@@ -28,7 +28,7 @@ pub(crate) mod prefix;
 pub(crate) mod pretty;
 mod pretty_container;
 pub(crate) mod pretty_placement;
-mod rebalance;
+pub(crate) mod rebalance;
 mod rebind;
 pub(crate) mod registry;
 mod restart;

@@ -44,7 +44,7 @@ pub(super) async fn run(daemon: &Daemon, flags: &RebalanceFlags) -> anyhow::Resu
     }
     let deadline = WaitFlags { timeout: flags.timeout, ..WaitFlags::default() }.deadline();
     tokio::select! {
-        done = move_all(daemon, &found) => done,
+        done = move_all(daemon, &found) => print(&describe(name, &done?)),
         () = sleep_until(deadline) => Err(timed_out(format!(
             "failed to rebalance service {name} in time: the begun moves continue; repeat the command for the others"
         ))),
@@ -57,13 +57,25 @@ fn volume_warning(spec: &ServiceSpec) -> Option<String> {
     Some(format!("WARNING: the data in volume {volume} does not move; a moved task uses the volume of its new node"))
 }
 
-async fn move_all(daemon: &Daemon, found: &pb::Service) -> anyhow::Result<()> {
+/// Like [`run`], but says nothing about a service that is even, or that cannot be rebalanced now.
+///
+/// # Errors
+/// If a move fails.
+pub(crate) async fn spread(daemon: &Daemon, found: &pb::Service) -> anyhow::Result<()> {
+    if ask(daemon, found, true).await.is_ok() {
+        move_all(daemon, found).await?;
+    }
+    Ok(())
+}
+
+/// Moves tasks until none must move. Returns the last reply.
+async fn move_all(daemon: &Daemon, found: &pb::Service) -> anyhow::Result<pb::RebalanceReply> {
     let name = super::name(found);
     let delay = found.spec.as_ref().and_then(|spec| spec.update).map_or(0, |update| update.delay_ms);
     loop {
         let mut reply = ask(daemon, found, false).await?;
         if reply.begun == 0 && reply.unfinished == 0 {
-            return print(&describe(name, &reply));
+            return Ok(reply);
         }
         reply.moves.truncate(usize::try_from(reply.begun).unwrap_or(usize::MAX));
         print(&move_lines("moving", name, &reply.moves))?;

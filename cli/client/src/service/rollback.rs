@@ -13,7 +13,7 @@ use crate::wait::{WaitFlags, converge};
 /// Flags of `service rollback`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RollbackFlags {
-    /// Version from `skep service history` (default: the previous one)
+    /// Version from `skep service history` (default: the one before the last release)
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
     #[command(flatten)]
@@ -27,7 +27,7 @@ pub(crate) struct RollbackFlags {
 #[derive(Args, Clone, Copy, Debug, Default, PartialEq)]
 #[group(multiple = false)]
 pub(crate) struct UpdateActionFlags {
-    /// Roll back to the previous spec
+    /// Roll back to the version before the last release
     #[arg(long)]
     rollback: bool,
     /// Pause the running update
@@ -46,10 +46,22 @@ pub(crate) struct UpdateActionFlags {
 /// # Errors
 /// If the service has no such version, or does not converge in time.
 pub(super) async fn run(daemon: &Daemon, flags: &RollbackFlags) -> anyhow::Result<Exit> {
-    let request =
-        pb::RollbackServiceRequest { r#ref: flags.service.clone(), version: 0, to_spec_version: flags.to.unwrap_or(0) };
+    // The refusal of the rollback comes first, because the audit log records it.
+    let before = super::get(daemon, &flags.service).await;
+    let request = pb::RollbackServiceRequest {
+        r#ref: flags.service.clone(),
+        to_spec_version: flags.to.unwrap_or(0),
+        ..Default::default()
+    };
     let service = super::update::accepted(daemon.control().rollback_service(request).await?.into_inner())?;
     print(&format!("{}\n", flags.service))?;
+    if !flags.wait.quiet {
+        let lines = skep_api::diff::rollback_lines(
+            &before?.spec.unwrap_or_default(),
+            &service.spec.clone().unwrap_or_default(),
+        );
+        lines.iter().try_for_each(|line| print(&format!("    {line}\n")))?;
+    }
     converge(daemon, &service, &flags.wait).await
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use skep_proto::model::rollout::DEADLINE_DEFAULT;
+use skep_proto::model::rollout::{WRITTEN_MONITOR_LABEL, WRITTEN_ROLLBACK_MONITOR_LABEL};
 use skep_proto::model::spec::MONITOR_DEFAULT;
 use skep_proto::model::{FailureAction, FailureRatio, ServiceSpec, UpdateConfig};
 
@@ -117,6 +118,15 @@ impl RolloutSettings {
             max_failure_ratio: self.rollback_max_failure_ratio,
         }
         .apply(&mut spec.rollback);
+        let monitors =
+            [(self.update_monitor, WRITTEN_MONITOR_LABEL), (self.rollback_monitor, WRITTEN_ROLLBACK_MONITOR_LABEL)];
+        for (given, label) in monitors {
+            match given {
+                Some(MONITOR_DEFAULT) => drop(spec.labels.insert(label.to_owned(), "true".to_owned())),
+                Some(_) => drop(spec.labels.remove(label)),
+                None => {}
+            }
+        }
     }
 }
 

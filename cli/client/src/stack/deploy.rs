@@ -101,7 +101,7 @@ pub(crate) struct PlanFlags {
 /// Flags of `stack rollback`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct StackRollbackFlags {
-    /// Revision from `skep stack history` (default: the last completed one before the current state)
+    /// Revision from `skep stack history` (default: the one before the last release)
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
     #[command(flatten)]
@@ -112,6 +112,24 @@ pub(crate) struct StackRollbackFlags {
 }
 
 pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Result<Exit> {
+    let applied = match Box::pin(begin_deploy(daemon, flags)).await {
+        Ok(applied) => applied,
+        Err(error) if is_refusal(&error) => {
+            // The error of the deploy matters more than one of this call.
+            drop(daemon.control().note_failed_deploy(pb::RefRequest { r#ref: flags.stack.clone() }).await);
+            return Err(error);
+        }
+        Err(error) => return Err(error),
+    };
+    let exit = follow(daemon, ("deploy", &flags.stack), &applied, &flags.wait).await?;
+    if exit == Exit::Done && !flags.wait.quiet {
+        crate::backup_target::offer_key(daemon).await?;
+    }
+    Ok(exit)
+}
+
+/// Reads and builds a stack, and returns when the managers have accepted it.
+async fn begin_deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Result<pb::StackPlan> {
     let begun = list::progress(daemon, &flags.stack).await;
     let mut notices = begun.as_ref().map(Notices::of).unwrap_or_default();
     let (stack, running, mut files) = flags.request.read(daemon, Some(&flags.stack), &mut notices).await?;
@@ -164,11 +182,7 @@ pub(super) async fn deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Resu
     }
     let applied = applied?;
     notices.name_orphans(&applied)?;
-    let exit = follow(daemon, ("deploy", &flags.stack), &applied, &flags.wait).await?;
-    if exit == Exit::Done && !flags.wait.quiet {
-        crate::backup_target::offer_key(daemon).await?;
-    }
-    Ok(exit)
+    Ok(applied)
 }
 
 /// Adds the registry logins to the request, and sends it to the managers.

@@ -152,7 +152,7 @@ pub(super) async fn stacks(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result
     };
     let rows = shown.iter().map(row).collect();
     // Docker has only the first two columns.
-    let usual = if asleep.is_empty() { 2 } else { 3 };
+    let usual = if asleep.is_empty() && degraded.is_empty() { 2 } else { 3 };
     let columns = match (followed.is_empty(), confined.values().any(|word| *word != "no")) {
         (true, false) => &STACK_COLUMNS[..usual],
         (true, true) => &CONFINED_COLUMNS[..],

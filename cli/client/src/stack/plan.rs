@@ -31,7 +31,12 @@ pub(super) fn applied(name: &str, plan: &pb::StackPlan) -> String {
     if !plan.changes {
         return format!("Stack {name} is unchanged\n");
     }
-    let line = |step: &pb::StackStep| Some(format!("{} {} {}\n", words(step.action())?.2, step.kind, step.name));
+    let line = |step: &pb::StackStep| {
+        // Only a rollback has the specs.
+        let specs = step.before.iter().zip(&step.after);
+        let changes = specs.flat_map(|(old, new)| diff::rollback_lines(old, new)).map(|line| format!("    {line}\n"));
+        Some(format!("{} {} {}\n{}", words(step.action())?.2, step.kind, step.name, String::from_iter(changes)))
+    };
     in_order(&plan.steps).into_iter().filter_map(line).collect()
 }
 
