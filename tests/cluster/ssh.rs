@@ -1,6 +1,7 @@
 //! Tests `node add`, `swarm upgrade` and `node rm --uninstall` with a real sshd, sudo and dpkg.
 
 mod laptop;
+mod reboot;
 pub(crate) mod site;
 mod uninstall;
 

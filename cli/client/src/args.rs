@@ -28,7 +28,7 @@ use super::inspect::{self, InspectArguments};
 use super::list::InspectFlags;
 use super::login::{self, LoginFlags, LogoutFlags};
 use super::machines::add::{self, NodeAddFlags};
-use super::machines::{uninstall, until_interrupted};
+use super::machines::{reboot, uninstall, until_interrupted};
 use super::network::{self, DoctorFlags, NetworkCommand};
 use super::node::{self, NodeCommand};
 use super::object::{self, ObjectCommand};
@@ -122,6 +122,8 @@ enum Command {
 enum NodeGroup {
     /// Install Skep on machines through SSH, and add them to the swarm or found one
     Add(NodeAddFlags),
+    /// Drain and reboot one machine after the other, through SSH
+    Reboot(reboot::NodeRebootFlags),
     #[command(flatten)]
     Client(NodeCommand),
 }
@@ -268,6 +270,9 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Version(flags) => block_on(version::run(&host, &flags)),
         Command::Node(group) => match group.into_inner() {
             NodeGroup::Add(flags) => block_on(until_interrupted(add::run(&host, &flags))),
+            NodeGroup::Reboot(flags) => block_on(until_interrupted(async {
+                reboot::run(&Daemon::connect(&host).await?, &flags).await.map(|()| Exit::Done)
+            })),
             NodeGroup::Client(NodeCommand::Rm(flags)) if flags.uninstall => {
                 block_on(until_interrupted(uninstall::run(&host, &flags)))
             }

@@ -144,6 +144,15 @@ impl Login {
         self.send(&format!("step {call}\n")).await
     }
 
+    /// Like [`Self::run`], for a step that may end the connection before its answer.
+    pub(super) async fn run_last(&mut self, call: &str) -> anyhow::Result<()> {
+        self.exchange(&format!("step {call}\n"))
+            .await
+            .unwrap_or(Ok(String::new()))
+            .map(drop)
+            .map_err(anyhow::Error::msg)
+    }
+
     async fn send(&mut self, script: &str) -> anyhow::Result<String> {
         self.exchange(script).await?.map_err(anyhow::Error::msg)
     }

@@ -1,6 +1,6 @@
-//! Installs, upgrades and removes Skep through SSH: `node add`, `swarm upgrade` and `node rm --uninstall`.
+//! Installs, upgrades and removes Skep through SSH: `node add`, `swarm upgrade` and `node rm --uninstall`. `node reboot` restarts the machines.
 //!
-//! The commands store no progress. They read the state of each machine and do what is missing, so
+//! Only a reboot stores its progress. The other commands read the state of each machine and do what is missing, so
 //! the same command continues after an interruption. They check every machine before they change one.
 //!
 //! A shell changes files and units. All other steps are calls to the machine's daemon. Tokens, keys and
@@ -16,8 +16,8 @@
 //! *Files*: [`login`] runs the functions of `steps.sh` as root, through [`sudo`] if needed. [`files`] chooses
 //! the binary or the package for a machine, and [`transfer`] copies it. [`nodes`] waits for nodes, [`swarm`]
 //! finds their machines, [`addresses`] chooses their addresses, [`firewall`] opens their ports, [`connections`]
-//! tests them, and [`namesakes`] compares their names. [`add`],
-//! [`upgrade`] and [`uninstall`] are the commands.
+//! tests them, and [`namesakes`] compares their names. [`tour`] visits one machine after the other. [`add`],
+//! [`upgrade`], [`reboot`] and [`uninstall`] are the commands.
 
 pub(crate) mod add;
 mod addresses;
@@ -27,8 +27,10 @@ mod firewall;
 mod login;
 mod namesakes;
 mod nodes;
+pub(crate) mod reboot;
 mod sudo;
 mod swarm;
+mod tour;
 mod transfer;
 pub(crate) mod uninstall;
 pub(crate) mod upgrade;

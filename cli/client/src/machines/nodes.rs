@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use skep_proto::model::reboot::RebootMark;
 use skep_proto::pb;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Status};
@@ -34,6 +35,8 @@ pub(super) struct KnownNode {
     pub is_leader: bool,
     /// Whether the node is `Ready`, and a manager also `Reachable`.
     pub is_up: bool,
+    /// The progress of `node reboot`.
+    pub reboot: Option<RebootMark>,
 }
 
 impl From<pb::NodeEntry> for KnownNode {
@@ -54,6 +57,7 @@ impl From<pb::NodeEntry> for KnownNode {
             ssh: spec.labels.get(SSH_LABEL).cloned(),
             manager: node.manager.map(|manager| manager.address),
             is_leader: entry.leader,
+            reboot: spec.try_into().ok().and_then(|spec| RebootMark::of(&spec)),
         }
     }
 }

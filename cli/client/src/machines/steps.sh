@@ -1,4 +1,4 @@
-# The steps of `node add`, `swarm upgrade` and `node rm --uninstall` on a machine. A POSIX shell reads
+# The steps of `node add`, `swarm upgrade`, `node reboot` and `node rm --uninstall`. A POSIX shell reads
 # this file from its input, and then one call of `step` after the other. Only the first two steps run
 # without root.
 export PATH="/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/opt/bin:$PATH" LC_ALL=C
@@ -223,6 +223,25 @@ upgrade_package() {
   "apply_$1" "$previous"
   start_previous start
 }
+
+# Runs a user's command. Its output can be long, so it stays on the machine.
+run_command() {
+  log=/var/log/skep-reboot.log
+  (umask 077; : >$log)
+  DEBIAN_FRONTEND=noninteractive sh -c "$1" >>$log 2>&1 || fail "it has exited with $?: $(tail -n 5 $log)
+see $log there"
+}
+
+# Prints "yes" if the system asks for a reboot, or has got a kernel since its boot.
+needs_reboot() {
+  booted=$(sed -n 's/^btime //p' /proc/stat)
+  if [ -e /run/reboot-required ] || [ -e /run/reboot-needed ]; then echo yes
+  elif find /boot -maxdepth 1 -name 'vmlinu*' -newerct "@$booted" 2>/dev/null | grep -q .; then echo yes
+  elif command -v needs-restarting >/dev/null && ! needs-restarting -r >/dev/null 2>&1; then echo yes
+  fi
+}
+
+reboot_machine() { systemctl reboot; }
 
 # Stops the daemon and the containers, and removes the program. Data and settings stay.
 # Usage: uninstall binary|deb|rpm

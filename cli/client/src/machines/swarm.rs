@@ -11,6 +11,7 @@ use crate::connect::Daemon;
 use crate::host::{DaemonHost, SSH_LABEL};
 
 /// A machine to log in to, with the id of the node that it must be, if that is known.
+#[derive(Clone)]
 pub(super) struct NodeMachine {
     pub name: String,
     pub host: DaemonHost,

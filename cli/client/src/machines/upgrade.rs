@@ -1,7 +1,4 @@
 //! The command `swarm upgrade`, which replaces Skep on one node after the other.
-//!
-//! Workers come first, so that a bad binary meets no manager. The leader comes last, so that there is
-//! one election.
 
 use std::time::Duration;
 
@@ -12,20 +9,19 @@ use skep_common::terminal::quote;
 use skep_proto::pb;
 
 use super::files::{ProgramFlags, ProgramKind, Programs};
-use super::login::{Login, on_machine, parse_machine, with_result};
-use super::nodes::{self, KnownNode, until};
-use super::swarm::{NodeMachine, ReachedSwarm};
+use super::login::{Login, on_machine, with_result};
+use super::nodes::{self, until};
+use super::swarm::NodeMachine;
+use super::tour::{MachineTour, TourVerb, in_turn, unlock};
 use super::transfer;
 use crate::connect::Daemon;
-use crate::error::{all, message, split_results};
+use crate::error::all;
 use crate::format::units::parse_duration;
-use crate::host::DaemonHost;
 use crate::json::{id_text, meta_id};
 use crate::list::collect;
 use crate::output::{now, print};
 
-/// The time in which a daemon that an interrupted run has restarted returns to the swarm.
-const RETURN_TIME: Duration = Duration::from_secs(30);
+const VERB: TourVerb = TourVerb { present: "upgrade", past: "upgraded" };
 
 /// A task whose predecessor has failed counts as stable after this time.
 const STABLE_AFTER_MS: u64 = 600_000;
@@ -55,7 +51,7 @@ pub(crate) struct SwarmUpgradeFlags {
 
 /// The values that all steps share.
 struct SwarmUpgrade<'a> {
-    swarm: ReachedSwarm,
+    tour: MachineTour,
     flags: &'a SwarmUpgradeFlags,
     programs: Programs,
 }
@@ -66,42 +62,22 @@ struct SwarmUpgrade<'a> {
 /// At the first problem.
 pub(crate) async fn run(daemon: &Daemon, flags: &SwarmUpgradeFlags) -> anyhow::Result<()> {
     let programs = flags.program.read()?;
-    let mut upgrade = SwarmUpgrade { swarm: ReachedSwarm::read_despite_lock(daemon).await?, flags, programs };
+    let mut upgrade = SwarmUpgrade { tour: MachineTour::begin(daemon, VERB).await?, flags, programs };
     let due = upgrade.plan().await.map_err(|error| with_result(&error, "no node was upgraded"))?;
-    let mut replaced = 0;
-    for target in &due {
-        upgrade.replace(target, &mut replaced).await.map_err(|error| {
-            let result = format!("upgraded {replaced} of {} nodes; the same command continues", due.len());
-            with_result(&on_machine(&target.name, &error), &result)
-        })?;
-    }
-    print(&format!("Upgraded {replaced} of {} nodes.\n", upgrade.swarm.nodes.len()))
+    let replaced = in_turn(VERB, &due, async |target, replaced| upgrade.replace(target, replaced).await).await?;
+    print(&format!("Upgraded {replaced} of {} nodes.\n", upgrade.tour.swarm.nodes.len()))
 }
 
 impl SwarmUpgrade<'_> {
     async fn plan(&mut self) -> anyhow::Result<Vec<NodeMachine>> {
         self.require_last_release().await?;
-        self.recover_managers().await?;
-        let nodes = &self.swarm.nodes;
-        let targets: anyhow::Result<Vec<NodeMachine>> = match self.flags.nodes.as_slice() {
-            [] => nodes.iter().map(|node| self.target_of(node)).collect(),
-            words => words.iter().map(|word| self.named(word)).collect(),
-        };
-        let mut results = Vec::new();
-        for target in targets? {
-            let name = target.name.clone();
-            results.push(self.check(target).await.map_err(|error| on_machine(&name, &error)));
-        }
-        let (checked, errors) = split_results(results);
-        all(errors)?;
-        let mut due: Vec<NodeMachine> = checked.into_iter().flatten().collect();
-        due.sort_by_key(|target| nodes.iter().position(|node| target.id.as_ref() == Some(&node.id)));
-        Ok(due)
+        self.tour.recover_managers().await?;
+        self.tour.check_all(self.tour.machines(&self.flags.nodes)?, async |target| self.check(target).await).await
     }
 
     /// Names each node that cannot work beside this version, and each manager that holds the feature level too low.
     async fn require_last_release(&self) -> anyhow::Result<()> {
-        let (old, recent): (Vec<_>, Vec<_>) = self.swarm.nodes.iter().partition(|node| is_too_old(&node.version));
+        let (old, recent): (Vec<_>, Vec<_>) = self.tour.swarm.nodes.iter().partition(|node| is_too_old(&node.version));
         let mut errors = Vec::new();
         if !old.is_empty() {
             let names = Vec::from_iter(old.iter().map(|node| format!("{} ({})", node.name, node.version))).join(", ");
@@ -111,12 +87,12 @@ impl SwarmUpgrade<'_> {
                  removes a node that is gone"
             ));
         }
-        let level = self.swarm.contact.feature_level;
+        let level = self.tour.swarm.contact.feature_level;
         if level >= OLDEST_PEER_LEVEL {
             return all(errors);
         }
         for node in recent.into_iter().filter(|node| node.manager.is_some() && node.is_up) {
-            let entered = self.swarm.enter(&self.swarm.machine_of(node)?).await;
+            let entered = self.tour.swarm.enter(&self.tour.swarm.machine_of(node)?).await;
             match entered.map(|(_, info)| info.newest_feature_level) {
                 Ok(OLDEST_PEER_LEVEL..) => {}
                 Ok(newest) => errors.push(anyhow!(
@@ -133,58 +109,9 @@ impl SwarmUpgrade<'_> {
         )
     }
 
-    /// Brings back the managers that are locked or still start.
-    async fn recover_managers(&mut self) -> anyhow::Result<()> {
-        for node in self.swarm.nodes.iter().filter(|node| node.manager.is_some() && !node.is_up) {
-            if let Err(error) = self.settle(&self.swarm.machine_of(node)?).await {
-                bail!(
-                    "upgrade: the manager {} is not ready ({}); start or remove it first",
-                    node.name,
-                    message(&error)
-                );
-            }
-        }
-        self.swarm.nodes = nodes::list(&self.swarm.daemon).await?;
-        Ok(())
-    }
-
-    fn named(&self, word: &str) -> anyhow::Result<NodeMachine> {
-        if word.contains("://") {
-            let host = parse_machine(word)?;
-            return Ok(NodeMachine { name: host.name().to_owned(), host: DaemonHost::Ssh(host), id: None });
-        }
-        let is_meant = |node: &&KnownNode| node.name == word || node.ip == word || id_text(&node.id) == word;
-        let found: Vec<_> = self.swarm.nodes.iter().filter(is_meant).collect();
-        match found.as_slice() {
-            [node] => self.target_of(node),
-            [] => bail!("find the node {word:?}: see `skep node ls`; a file needs --binary or --package"),
-            _ => {
-                bail!("find the node {word:?}: {} nodes have this name; give its id or its ssh:// address", found.len())
-            }
-        }
-    }
-
-    fn target_of(&self, node: &KnownNode) -> anyhow::Result<NodeMachine> {
-        ensure!(node.is_up, "upgrade {}: it is not ready; start or remove it, or name the other nodes", node.name);
-        self.swarm.machine_of(node)
-    }
-
-    /// Logs in, unlocks the node if it is locked, and waits until it is healthy.
-    async fn settle(&self, target: &NodeMachine) -> anyhow::Result<(Login, pb::InfoReply)> {
-        let (login, found) = self.swarm.enter(target).await?;
-        login.require_unit(&found)?;
-        if found.swarm() == pb::SwarmState::Locked {
-            login.say("is locked; unlocking it with the key from the other managers")?;
-            unlock(&login, self.unlock_key(&found).await?.as_deref()).await?;
-        }
-        until(RETURN_TIME, || nodes::require_working(&self.swarm.daemon, &login)).await?;
-        let info = login.info().await?;
-        Ok((login, info))
-    }
-
-    /// Returns the target with its id, unless it runs the wanted binary.
-    async fn check(&self, target: NodeMachine) -> anyhow::Result<Option<NodeMachine>> {
-        let (mut login, info) = self.settle(&target).await?;
+    /// Returns the id of the target's node, unless it runs the wanted binary.
+    async fn check(&self, target: &NodeMachine) -> anyhow::Result<Option<Vec<u8>>> {
+        let (mut login, info) = self.tour.settle(target).await?;
         if info.manager {
             require_grace(&info)?;
         }
@@ -193,14 +120,14 @@ impl SwarmUpgrade<'_> {
             return login.say(format!("already runs {}", version_of(&info))).map(|()| None);
         }
         self.programs.choose(&login.facts)?;
-        require_grace(&self.swarm.contact)?;
+        require_grace(&self.tour.swarm.contact)?;
         login.say(format!("runs {}", version_of(&info)))?;
-        Ok(Some(NodeMachine { id: Some(info.node_id), ..target }))
+        Ok(Some(info.node_id))
     }
 
     /// Upgrades one node. Counts it in `replaced` as soon as it runs the new binary.
     async fn replace(&self, target: &NodeMachine, replaced: &mut usize) -> anyhow::Result<()> {
-        let (mut login, old) = self.settle(target).await?;
+        let (mut login, old) = self.tour.settle(target).await?;
         let file = self.programs.choose(&login.facts)?;
         let new = transfer::upload(&mut login, file).await?;
         if login.run("daemon_digest").await.context("read the binary")? == new.digest {
@@ -214,8 +141,8 @@ impl SwarmUpgrade<'_> {
             old.version
         );
         login.check("", &[]).await?;
-        let key = self.unlock_key(&old).await?;
-        until(self.flags.timeout, || async { require_managers(&nodes::list(&self.swarm.daemon).await?) }).await?;
+        let key = self.tour.unlock_key(&old).await?;
+        self.tour.until_all_managers(self.flags.timeout).await?;
         let tasks = self.tasks(&old.node_id).await?;
 
         login.say("restarting the daemon")?;
@@ -240,17 +167,6 @@ impl SwarmUpgrade<'_> {
         login.say(format!("healthy with {}", version_of(&info)))
     }
 
-    /// Returns the key that the node needs after its restart. A worker could claim to be a locked manager,
-    /// so the managers must confirm the role, and the node must know the id of the key.
-    async fn unlock_key(&self, info: &pb::InfoReply) -> anyhow::Result<Option<String>> {
-        let is_manager = self.swarm.nodes.iter().any(|node| node.id == info.node_id && node.manager.is_some());
-        if !is_manager || info.unlock_key_id.is_empty() {
-            return Ok(None);
-        }
-        let request = pb::UnlockKeyRequest { id: info.unlock_key_id.clone() };
-        Ok(Some(self.swarm.daemon.control().get_unlock_key(request).await?.into_inner().key))
-    }
-
     async fn wait_until_healthy(&self, login: &Login, key: Option<&str>) -> anyhow::Result<pb::InfoReply> {
         let healthy = || async move {
             let info = unlock(login, key).await?;
@@ -259,7 +175,7 @@ impl SwarmUpgrade<'_> {
                 "return to the swarm; see `skep info` there: {}",
                 info.error
             );
-            nodes::require_working(&self.swarm.daemon, login).await?;
+            nodes::require_working(&self.tour.swarm.daemon, login).await?;
             anyhow::Ok(info)
         };
         let first = until(self.flags.timeout, healthy).await?;
@@ -275,7 +191,7 @@ impl SwarmUpgrade<'_> {
     /// Names the tasks of `before` that have stopped, unless their stack has fallen asleep.
     async fn stopped_since(&self, node: &[u8], before: &[pb::TaskEntry]) -> anyhow::Result<Vec<String>> {
         let after = self.tasks(node).await?;
-        let services = self.swarm.daemon.control().list_services(pb::ListServicesRequest::default()).await?;
+        let services = self.tour.swarm.daemon.control().list_services(pb::ListServicesRequest::default()).await?;
         let asleep = collect(services.into_inner()).await?.into_iter().filter(|entry| entry.is_asleep);
         let names: Vec<String> = asleep.filter_map(|entry| Some(entry.service?.spec?.name)).collect();
         let awake: Vec<pb::TaskEntry> =
@@ -285,7 +201,7 @@ impl SwarmUpgrade<'_> {
 
     async fn tasks(&self, node: &[u8]) -> anyhow::Result<Vec<pb::TaskEntry>> {
         let request = pb::ListTasksRequest { nodes: vec![id_text(node)], ..Default::default() };
-        Ok(collect(self.swarm.daemon.control().list_tasks(request).await?.into_inner()).await?)
+        Ok(collect(self.tour.swarm.daemon.control().list_tasks(request).await?.into_inner()).await?)
     }
 }
 
@@ -309,22 +225,6 @@ fn stopped_tasks(before: &[pb::TaskEntry], after: &[pb::TaskEntry], now_ms: u64)
         (!kept.contains(&id)).then(|| format!("the task {id} of {}", entry.service_name))
     };
     before.iter().filter_map(name_if_stopped).collect()
-}
-
-/// Unlocks the daemon if it waits for the key, and returns its state.
-async fn unlock(login: &Login, key: Option<&str>) -> anyhow::Result<pb::InfoReply> {
-    let info = login.info().await?;
-    let Some(key) = key.filter(|_| info.swarm() == pb::SwarmState::Locked) else { return Ok(info) };
-    login.daemon().await?.local().swarm_unlock(pb::SwarmUnlockRequest { key: key.to_owned() }).await?;
-    login.info().await
-}
-
-/// Refuses a restart while a manager is missing, because the restart could end the quorum.
-fn require_managers(nodes: &[KnownNode]) -> anyhow::Result<()> {
-    match nodes.iter().find(|node| node.manager.is_some() && !node.is_up) {
-        Some(node) => bail!("upgrade: the manager {} is not ready; start or remove it first", node.name),
-        None => Ok(()),
-    }
 }
 
 fn require_grace(manager: &pb::InfoReply) -> anyhow::Result<()> {
