@@ -106,7 +106,7 @@ fn deploy_refuses_to_leave_the_writes_of_a_task_that_is_not_healthy_yet() {
     deploy(&machine, &[&old], "s").ok();
     expect_bound(&machine, "s_db");
     deploy(&machine, &[&new], "--allow-new-data s").ok();
-    assert_eq!(skep(&machine, "service rollback -d s_db").code, 0);
+    assert_eq!(skep(&machine, "service rollback -d --to 1 s_db").code, 0);
     wait_for_value("the row of the returned task", 2, || rows(&volume(&machine, "s_data")));
 
     let plan = arguments(&machine, &[&new], "s").replace("stack deploy", "stack plan");
@@ -146,7 +146,7 @@ fn old_file_is_refused_and_a_rollback_names_the_newer_volume() {
     wait_for("the report on the new volume", SOON, || skep(&machine, &plan).err.contains(newer).then_some(()));
 
     assert!(skep(&machine, &plan.replace("plan", "deploy")).refused(1).contains(newer));
-    let rollback = skep(&machine, "stack rollback s");
+    let rollback = skep(&machine, "stack rollback --to 1 s");
     let is_warned = rollback.err.lines().any(|line| line.starts_with("WARNING: ") && line.contains(newer));
     assert!(rollback.code == 0 && is_warned, "{rollback:?}");
     wait_for_value("the start on the older volume", 2, || rows(&volume(&machine, "s_data")));

@@ -7,6 +7,7 @@ mod acme;
 mod api;
 mod attacks;
 mod backup_targets;
+mod bad_days;
 mod build_clients;
 mod build_steps;
 mod certificates;

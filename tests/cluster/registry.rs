@@ -1,6 +1,8 @@
 //! Tests pulling images from a real registry. The registry is Debian's `docker-registry`, and
 //! `skopeo` uploads the images.
 
+mod prefetch;
+
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};

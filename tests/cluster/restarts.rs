@@ -48,7 +48,7 @@ fn operator_replaces_all_tasks_and_the_next_deploy_keeps_them() {
 }
 
 #[test]
-fn rollback_after_many_restarts_names_the_last_real_change() {
+fn rollback_after_many_restarts_undoes_the_last_real_change() {
     if !can_run() {
         return;
     }
@@ -56,7 +56,5 @@ fn rollback_after_many_restarts_names_the_last_real_change() {
     let manager = &swarm.machines[0];
     skep(manager, "service update -q --env-add A=1 shop_web").ok();
     skep(manager, &format!("service restart -d{}", " shop_web".repeat(12))).ok();
-    let warning = skep(manager, "service rollback -q shop_web").err;
-    assert!(warning.contains("`skep service rollback --to 1 shop_web`"), "{warning}");
-    skep(manager, "service rollback -q --to 1 shop_web").ok();
+    assert!(skep(manager, "service rollback shop_web").ok().contains("Env: A"));
 }

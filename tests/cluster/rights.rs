@@ -80,9 +80,9 @@ fn viewers_and_operators_see_no_values_and_lose_none() {
     for line in [
         "scale -d shop_web=2",
         "update -d --force shop_web",
-        "rollback -d shop_web",
+        "rollback -d --to 2 shop_web",
         "scale -d proxy=0",
-        "rollback -d proxy",
+        "rollback -d --to 1 proxy",
     ] {
         operator.skep(&format!("service {line}")).ok();
     }
@@ -91,7 +91,7 @@ fn viewers_and_operators_see_no_values_and_lose_none() {
     let format = "{{.Spec.Mode.Replicated.Replicas}}{{.Spec.TaskTemplate.ContainerSpec.Env}}";
     assert_eq!(root(&machine, &format!("service inspect -f {format} shop_web")), "2[PASSWORD=classified]\n");
     root(&machine, "service update -d --mount-rm /host proxy");
-    operator.lacks("service rollback -d proxy", "--allow bind=/etc");
+    operator.lacks("service rollback -d --to 3 proxy", "--allow bind=/etc");
 
     assert!(viewer.skep("service inspect shop_web").ok().contains("PASSWORD="));
     let admin = User::new(&machine, "admin --role admin");

@@ -108,7 +108,7 @@ fn example_runs_from_its_sources_on_three_nodes() {
     user.shell("rm -r site ../fresh/site");
     has(&user.skep("stack deploy website").refused(1), "./site cannot be sent");
     swarm.machines[1..].iter().for_each(|machine| drop(machine.skep(&["system", "prune", "-af"]).ok()));
-    user.skep("stack rollback website").ok();
+    user.skep("stack rollback --to 1 website").ok();
     expect_page("<h1>Fresh honey</h1>");
 
     let other = Checkout::new(&swarm, "other", "--role deployer --stack blog");

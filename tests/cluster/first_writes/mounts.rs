@@ -26,7 +26,7 @@ fn after_rollback() -> Swarm {
     expect_stops(manager, &[1]);
     deploy_on(manager, "left").ok();
     expect_stops(manager, &[2]);
-    skep(manager, "stack rollback s").ok();
+    skep(manager, "stack rollback --to 1 s").ok();
     expect_stops(manager, &[2]);
     skep(manager, "service update --force s_db").ok();
     expect_stops(manager, &[3]);

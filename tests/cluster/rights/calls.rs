@@ -33,7 +33,7 @@ const CALLS: [(&str, &str); 5] = [
     (
         "deployer",
         "CreateService RemoveService CreateObject UpdateObject AddObjectVersion RemoveObject GetStackPlan \
-         DeployStack DeployCompose  RemoveStack RebindData Local/ResolveImage Local/CheckRegistryLogin \
+         DeployStack DeployCompose NoteFailedDeploy RemoveStack RebindData Local/ResolveImage Local/CheckRegistryLogin \
          ClusterImages/ListClusterImages ClusterImages/RemoveClusterImage Local/ListImageVolumes \
          RemoveClusterVolume RestoreClusterVolume ListStackVolumes RestoreSnapshot ExportSnapshot CancelRestore \
          Followers/LookNow Followers/UpdateVariables",

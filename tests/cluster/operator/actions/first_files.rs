@@ -12,6 +12,8 @@ use crate::support::{SOON, busybox_tar, wait_for};
 const LOAD_AND_SAVE: &str = "busybox mkdir -p /data; cat /store/dump >/data/rows || :
 trap 'cat /data/rows >/store/dump' EXIT; trap 'exit 0' TERM";
 
+use super::mistakes::advised_rollback;
+
 impl Operator {
     pub(super) fn save_first_file_during_stop(&mut self) -> Outcome {
         let stack = self.begin_store()?;
@@ -36,7 +38,8 @@ impl Operator {
         let first = self.deploy_store(&stack).remove(0);
         Engine::File.insert(&first, rows[0]).unwrap();
         self.deploy_store_on(&stack, Some("first"));
-        self.harmless(Skep, &format!("service rollback {stack}_db"));
+        let refusal = self.attempt(Skep, &format!("service rollback {stack}_db"));
+        self.harmless(Skep, advised_rollback(&refusal).unwrap());
         Engine::File.insert(&self.await_store(&stack, first.revision, 1)[0], rows[1]).unwrap();
         let found = Engine::File.rows(&self.deploy_store_on(&stack, Some("second"))[0]).unwrap();
         assert_eq!(found, rows.into(), "seed {}: the rows of {stack}", self.seed);

@@ -9,6 +9,12 @@ use crate::operator::servers::Server;
 use crate::operator::site::Client::{self, Docker, Skep};
 use crate::support::{CommandResult, SOON, wait_for};
 
+/// Returns the arguments of the command that a refused rollback has printed.
+pub(super) fn advised_rollback(refusal: &CommandResult) -> Option<&str> {
+    let (before, _) = refusal.err.split_once("` returns to the release before")?;
+    Some(before.rsplit_once("`skep ")?.1)
+}
+
 impl Operator {
     /// Runs a deploy that would take a database from its data.
     pub(super) fn must_be_refused(&mut self, line: &str) {
@@ -91,7 +97,10 @@ impl Operator {
     }
 
     fn roll_back(&mut self, database: usize, client: Client, line: &str) -> bool {
-        let result = self.await_restart(database, || self.attempt(client, line));
+        let result = self.await_restart(database, || {
+            let first = self.attempt(client, line);
+            advised_rollback(&first).map(|line| self.attempt(Skep, &format!("{line} -d"))).unwrap_or(first)
+        });
         self.return_to_data(database, &result);
         result.code == 0
     }

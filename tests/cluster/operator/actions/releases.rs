@@ -7,7 +7,7 @@ use crate::operator::knowledge::{Operator, SHOP};
 use crate::operator::project::{FOLDERS, Project};
 use crate::operator::reports::problems;
 use crate::operator::shop::{BAD_MIGRATION, Release, ReleaseFault};
-use crate::operator::site::Client::{Docker, Skep};
+use crate::operator::site::Client::Skep;
 use crate::operator::site::MANAGER;
 
 fn migration_file(version: u64) -> String {
@@ -123,9 +123,8 @@ impl Operator {
         let (previous, version, client) = (self.version, self.number(), self.client());
         self.harmless(client, &format!("service update -q --env-add REVISION={version} shop_web"));
         self.expect_version(version);
-        let service = "service rollback -q shop_web";
-        let (client, line) = self.dice.pick([(Skep, service), (Docker, service), (Skep, "stack rollback shop")])?;
-        self.harmless(client, line);
+        let client = self.client();
+        self.harmless(client, "service rollback -q shop_web");
         self.expect_version(previous);
         Some(true)
     }
