@@ -210,13 +210,12 @@ impl SwarmReboot<'_> {
             }
         }
         *rebooted += 1;
-        let (login, _) = self.tour.settle(machine).await?;
         match before {
             Some(before) => until(self.flags.timeout, || self.require_running(&before)).await?,
             None => until_tasks_follow(self.daemon(), &machine.name, &id_of(machine), self.flags.timeout).await?,
         }
         self.remove_mark(machine).await?;
-        login.say("is back, and its services run")
+        print(&format!("{}: is back, and its services run\n", machine.name))
     }
 
     /// Runs the user's command, and returns whether the machine must reboot.
