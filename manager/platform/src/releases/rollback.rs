@@ -30,7 +30,9 @@ pub fn checked_rollback(
     }
     let mut change = unless_failed(service, rollback(service, to)?)?;
     if let (Change::RollbackService { keeps_replicas, .. }, Some(spec)) = (&mut change, spec) {
-        *keeps_replicas = !request.as_in_docker && can_keep_replicas(state, &service.spec, spec);
+        // A user who names a version of the running release can only mean its replicas.
+        let is_release = !request.as_in_docker && !is_same_release(spec, &service.spec);
+        *keeps_replicas = is_release && can_keep_replicas(state, &service.spec, spec);
     }
     Ok(change)
 }

@@ -595,8 +595,8 @@ fn success_counts_the_requests_that_no_task_took() {
     shop.begin(shop.web, Status(200), |_| {});
     shop.world.set_desired(old, DesiredState::Shutdown);
     shop.world.report(old, TaskState::Shutdown);
+    shop.serve(After, &[unserved], 2 * TICK);
     start_task(&mut shop.world, shop.web);
-    shop.serve(After, &[unserved], TICK);
     shop.serve(After, &[visit("POST /cart", 200)], PATIENCE / 2);
     assert_eq!(shop.play(After, Status(200)).0, Finding::Passed(After));
     assert!(shop.report().judged.contains("of them because no task was ready"), "{:?}", shop.report());

@@ -236,7 +236,8 @@ fn deploy_ends_if_an_unchanged_dependency_never_runs() {
     let db = edited(service("db", "v1"), |it| it.task.as_mut().unwrap().restart.as_mut().unwrap().delay_ms = 620_000);
     world.deploy(&request(vec![db.clone()]));
     world.report(world.running(world.named("db").id)[0].id, TaskState::Failed);
-    let dependencies = vec![pb::Dependency { service: "db".to_owned(), ..Default::default() }];
+    let condition = pb::DependencyCondition::Healthy.into();
+    let dependencies = vec![pb::Dependency { service: "db".to_owned(), condition, ..Default::default() }];
     world.begin_deploy(&request(vec![db, pb::StackService { dependencies, ..service("web", "v1") }]));
     world.run_stack(610);
     let newest = world.state.stack("shop").unwrap().1.revisions.last().unwrap();
