@@ -10,8 +10,8 @@ use std::time::Duration;
 use skep_manager::store::{Change, State};
 use skep_proto::model::rollout::BACKOFF_RESET_AFTER;
 use skep_proto::model::{
-    Availability, DesiredState, Mode, Moment, Node, RestartCondition, Service, Slot, SlotFailures, Task, TaskState,
-    UpdateState,
+    Availability, DesiredState, Mode, Moment, Node, RestartCondition, Service, Slot, SlotFailures, SpecOutcome, Task,
+    TaskState, UpdateState,
 };
 
 use super::super::scenarios::Scenarios;
@@ -205,16 +205,28 @@ impl<'a> PlannedStep<'a> {
     }
 
     /// An update may be marked completed only after every task has run with the new spec for the
-    /// monitor time. CLI commands rely on this rule, because they report a completed update as a
+    /// monitor time, or one has and the time is the default. Only replicas that existed before may lack a node,
+    /// if as many run as before or a node is closed. CLI commands rely on this rule, because they report a completed update as a
     /// success (exit code 0).
     fn invariant_update_completes_only_when_its_tasks_are_proven(&self) -> Verdict {
         let slots = self.state.slots(self.service.id).filter(|(slot, _)| matches!(slot, Slot::Replica(_)));
-        let mut heads = slots.filter_map(|(_, tasks)| tasks.into_iter().rfind(|task| task.desired.is_live()));
-        let is_proven = |task: &Task| {
-            let runs = task.status.state == TaskState::Running && is_current(self.state, self.service, task);
-            runs && !self.is_younger(task, self.service.rollout().monitor)
+        let heads = Vec::from_iter(slots.filter_map(|(_, tasks)| tasks.into_iter().rfind(|it| it.desired.is_live())));
+        let (service, monitor) = (self.service, self.service.rollout().monitor);
+        let runs = |task: &Task| task.status.state == TaskState::Running && is_current(self.state, service, task);
+        let earlier = || service.history.past.iter();
+        let has_passed = !service.has_written_monitor()
+            && (self.state.tasks_of(service.id).any(|task| runs(task) && !self.is_younger(task, monitor))
+                || earlier().any(|it| it.outcome == SpecOutcome::Completed && it.spec.task == service.spec.task));
+        let has_existed = earlier()
+            .any(|it| matches!(it.spec.mode, Mode::Replicated { replicas } if replicas as usize >= heads.len()));
+        let running = heads.iter().filter(|task| runs(task)).count();
+        let is_whole = service.update_status.as_ref().is_some_and(|it| running >= it.running as usize);
+        let has_lost_node = self.state.nodes().any(|node| !node.accepts_tasks());
+        let is_proven = |task: &Task| match task.node {
+            None => has_existed && (is_whole || has_lost_node),
+            Some(_) => runs(task) && (has_passed || !self.is_younger(task, monitor)),
         };
-        match heads.find(|task| !is_proven(task)) {
+        match heads.iter().find(|task| !is_proven(task)) {
             Some(task) => {
                 violated("update_completes_only_when_its_tasks_are_proven", format!("{task:?} at {:?}", self.now))
             }
