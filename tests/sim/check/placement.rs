@@ -32,7 +32,7 @@ pub(crate) fn check_schedule(state: &State, changes: &[Change], now: Moment, see
             let Some((service, revision)) = spec_of(state, task) else { continue };
             let neighbors = placed.entry(node.id).or_insert_with(|| services_on(state, node.id));
             seen.count_if(!revision.task.placement.affinities.is_empty(), "placements with an anti-affinity");
-            invariant_placement_follows_the_rules(state, (service, revision), node, neighbors)?;
+            invariant_placement_follows_the_rules(state, (service, revision, task), node, neighbors)?;
             neighbors.push(service.id);
             if let Some(home) = data_node(state, task).filter(|_| stays_on_its_node(revision)) {
                 seen.count(if home == node.id { "tasks returned to their volumes" } else { "volume moves" });
@@ -87,14 +87,16 @@ pub(super) fn accepts_neighbors(
 }
 
 /// A placement must respect constraints, limits and anti-affinities. Users rely on these rules to
-/// keep tasks apart, or near their data.
+/// keep tasks apart, or near their data. A paused node takes only the new version of one of its own tasks.
 fn invariant_placement_follows_the_rules(
     state: &State,
-    (service, revision): (&Service, &Revision),
+    (service, revision, task): (&Service, &Revision, &Task),
     node: &Node,
     neighbors: &[ServiceId],
 ) -> Verdict {
-    let is_allowed = node.accepts_tasks() && revision.task.placement.allows(node);
+    let old = task.replaces.and_then(|id| state.task(id)).filter(|old| old.spec_version != task.spec_version);
+    let is_update = node.spec.availability == Availability::Pause && old.is_some_and(|old| old.node == Some(node.id));
+    let is_allowed = (node.accepts_tasks() || is_update) && revision.task.placement.allows(node);
     if is_allowed && accepts_neighbors(state, (service, revision), neighbors) {
         return Ok(());
     }
