@@ -43,6 +43,11 @@ const AMD64: Board =
 pub(crate) const AMD64_WITH_SLOW_CLOCK: Board =
     Board { arguments: &["-M", "q35", "-cpu", "max,-erms,-fsrm", "-icount", "shift=1", "-smp", "1"], ..AMD64 };
 
+/// Needs less time of the host, for tests with several machines. The emulator copies memory byte by byte if the
+/// processor offers `erms` or `fsrm`.
+pub(crate) const AMD64_WITH_ONE_PROCESSOR: Board =
+    Board { arguments: &["-M", "q35", "-cpu", "max,-erms,-fsrm", "-smp", "1"], ..AMD64 };
+
 /// The processor of the Raspberry Pi 5. It supports 32-bit programs, and all sizes of pages.
 const ARM64: Board =
     Board { program: "qemu-system-aarch64", arguments: &["-M", "virt", "-cpu", "cortex-a76"], console: "ttyAMA0" };

@@ -8,6 +8,8 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use tempfile::NamedTempFile;
+
 use crate::archive::Archive;
 use crate::files::VmFiles;
 use crate::modules;
@@ -55,18 +57,38 @@ pub(crate) struct Guest<'a> {
 pub(crate) struct Transcript(Vec<String>);
 
 /// The emulator's process. It is killed when this value is dropped.
-struct Emulator(Child);
+pub(crate) struct Emulator {
+    process: Child,
+    lines: Receiver<String>,
+    /// The first root filesystem, which the emulator may not have read yet.
+    _root: NamedTempFile,
+}
+
+impl Emulator {
+    /// Waits until the machine has shut down, and returns its output.
+    pub(crate) fn finish(mut self) -> Transcript {
+        let transcript = collect(&self.lines);
+        let status = self.process.wait().expect("wait for the emulator");
+        assert!(status.success(), "the emulator ended with {status}: {transcript}");
+        transcript
+    }
+}
 
 impl Drop for Emulator {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.process.kill();
+        let _ = self.process.wait();
     }
 }
 
 /// Starts the virtual machine, waits until it has shut down, and returns its output.
 pub(crate) fn run(files: &VmFiles, guest: &Guest<'_>) -> Transcript {
-    let root = tempfile::NamedTempFile::new().expect("make a file");
+    start(files, guest, &[]).finish()
+}
+
+/// Starts the virtual machine. The emulator gets `arguments` after the usual ones.
+pub(crate) fn start(files: &VmFiles, guest: &Guest<'_>, arguments: &[String]) -> Emulator {
+    let root = NamedTempFile::new().expect("make a file");
     write_root(files, guest, root.reopen().expect("open the file")).expect("write the first root filesystem");
     let mut command = files.emulator();
     command.args(["-accel", ACCELERATOR, "-smp", "2", "-m", MEMORY_MIB]).args(files.board.arguments);
@@ -76,13 +98,11 @@ pub(crate) fn run(files: &VmFiles, guest: &Guest<'_>) -> Transcript {
     if let Some(disk) = guest.disk {
         command.arg("-drive").arg(format!("file={},format=raw,if=virtio,cache=unsafe", disk.display()));
     }
-    let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("start the emulator");
-    let mut emulator = Emulator(child);
     let record = File::create(files.dir.join(guest.name).with_extension("console")).expect("make the record");
-    let transcript = listen(emulator.0.stdout.take().expect("its output is a pipe"), record);
-    let status = emulator.0.wait().expect("wait for the emulator");
-    assert!(status.success(), "the emulator ended with {status}: {transcript}");
-    transcript
+    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped());
+    let mut process = command.spawn().expect("start the emulator");
+    let lines = listen(process.stdout.take().expect("its output is a pipe"), record);
+    Emulator { process, lines, _root: root }
 }
 
 fn write_root(files: &VmFiles, guest: &Guest<'_>, file: File) -> io::Result<()> {
@@ -108,9 +128,9 @@ fn write_root(files: &VmFiles, guest: &Guest<'_>, file: File) -> io::Result<()> 
     root.finish()
 }
 
-/// Reads the console output until the emulator ends. Also writes each line to the file `record`,
-/// with a timestamp.
-fn listen(console: impl io::Read + Send + 'static, mut record: File) -> Transcript {
+/// Returns the lines of the console, until the emulator ends. Also writes each line to the file
+/// `record`, with a timestamp.
+fn listen(console: impl io::Read + Send + 'static, mut record: File) -> Receiver<String> {
     let (begun, (sender, lines)) = (Instant::now(), mpsc::channel());
     thread::spawn(move || {
         for line in BufReader::new(console).split(b'\n').map_while(Result::ok) {
@@ -119,7 +139,7 @@ fn listen(console: impl io::Read + Send + 'static, mut record: File) -> Transcri
             let _ = sender.send(line);
         }
     });
-    collect(&lines)
+    lines
 }
 
 fn shows_progress(line: &str) -> bool {

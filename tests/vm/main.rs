@@ -14,6 +14,7 @@ mod arm64;
 mod files;
 mod machine;
 mod modules;
+mod reboot;
 mod soak;
 mod systemd;
 

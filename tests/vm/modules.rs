@@ -56,6 +56,13 @@ pub(crate) fn in_order(root: &Path, wanted: &[&str]) -> Vec<PathBuf> {
     order
 }
 
+/// Returns the modules that a machine needs for `wanted` besides [`WANTED`], each with a file name.
+/// A script must load them in the order of these names.
+pub(crate) fn additional(root: &Path, wanted: &[&str]) -> Vec<(String, PathBuf)> {
+    let (all, loaded) = (in_order(root, &[WANTED, wanted].concat()), in_order(root, WANTED).len());
+    all.into_iter().enumerate().skip(loaded).map(|(number, path)| (format!("{number:03}.ko"), path)).collect()
+}
+
 fn collect(dir: &Path, known: &mut BTreeMap<String, PathBuf>) {
     for entry in fs::read_dir(dir).expect("read the kernel package").flatten() {
         let path = entry.path();

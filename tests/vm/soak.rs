@@ -26,9 +26,7 @@ fn soak(files: Option<VmFiles>, name: &str, runs: &str) {
     for tool in fs::read_dir(tools).expect("list the tools").flatten() {
         all.push((tool.file_name().display().to_string(), tool.path()));
     }
-    let modules = modules::in_order(&files.modules, &[modules::WANTED, MODULES].concat());
-    let loaded = modules::in_order(&files.modules, modules::WANTED).len();
-    all.extend(modules.into_iter().enumerate().skip(loaded).map(|(number, path)| (format!("{number:03}.ko"), path)));
+    all.extend(modules::additional(&files.modules, MODULES));
     let programs = &Vec::from_iter(all.iter().map(|(name, path)| (name.as_str(), path.as_path())));
 
     let disk = NamedTempFile::new_in(&files.dir).expect("make a file");
