@@ -161,6 +161,8 @@ fn drain_stops_a_database_last_and_activation_waits_for_it() {
     .ok();
     skep(manager, &format!("service create --name web {checked} box sleep 999")).ok();
     skep(manager, &format!("node update --availability active {}", manager.hostname)).ok();
+    // Until the node has reported its file, the database counts as free to move.
+    crate::data_identity::expect_bound(worker, "db");
     let replicas = || manager.column(&["service", "ls"], "{{.Name}} {{.Replicas}}");
 
     std::fs::remove_file(&ready).unwrap();

@@ -283,7 +283,8 @@ fn empty_directory_blocks_a_service_unless_the_service_has_emptied_it() {
     }
     skep(manager, "service scale db=0 spool=0").ok();
     wait_for("the tasks to be gone", SOON, || {
-        skep(node, "ps -aq -f name=db -f name=spool").ok().is_empty().then_some(())
+        let names = node.column(&["ps", "-a"], "{{.Names}}");
+        matches!(&names[..], [only] if only.starts_with("halted.")).then_some(())
     });
     fs::remove_file(volume(node, "db").join("rows")).unwrap();
     skep(manager, "service scale -d db=1 spool=1").ok();
