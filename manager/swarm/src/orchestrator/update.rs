@@ -181,7 +181,9 @@ impl<'a> Rollout<'a> {
             self.wake_by(until);
         } else if let Some(head) = head {
             let waits = head.status.state == TaskState::Pending;
-            let placement_due = view.placement_due(head).filter(|_| waits);
+            // An update gives the scheduler no time for a task that fits nowhere.
+            let is_hopeless = || under_way(view).is_some() && places::lacks_node(view, tasks, true);
+            let placement_due = view.placement_due(head).filter(|_| waits && !is_hopeless());
             if waits && placement_due.is_none() {
                 self.unplaced.push(tasks);
             } else {

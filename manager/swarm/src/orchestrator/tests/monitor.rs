@@ -552,18 +552,22 @@ fn update_completes_without_the_replica_of_a_node_that_is_off() {
         spec.task.placement.max_replicas_per_node = Some(1);
         let (mut world, service) = World::up_at_newest_level(3, spec);
         paused.into_iter().for_each(|node| world.set_availability(node, Availability::Pause));
+        let mut usual = None;
         for version in 2..=4 {
             if version == 3 {
                 world.set_node_state(off, NodeState::Down);
                 world.settle_with_scheduler(service);
             }
             world.update(service, force);
-            for _ in 0..20 {
+            let is_completed = |_: &u32| {
                 world.settle_with_scheduler(service);
                 world.wait(SECOND);
-            }
-            let found = (status(&world, service).state, serving(&world, service, version));
-            assert_eq!(found, (UpdateState::Completed, if version == 2 { 3 } else { 2 }), "{start_first} {paused:?}");
+                status(&world, service).state == UpdateState::Completed
+            };
+            let seconds = (0..20).find(is_completed).expect("the update completes");
+            let case = format!("{start_first} {paused:?} {version}: {seconds} s, usually {usual:?}");
+            assert_eq!(serving(&world, service, version), if version == 2 { 3 } else { 2 }, "{case}");
+            assert!(seconds <= *usual.get_or_insert(seconds), "{case}");
         }
     }
 }
