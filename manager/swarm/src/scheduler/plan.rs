@@ -9,7 +9,8 @@ use crate::data::FirstWrites;
 use crate::data::NeededData;
 use crate::data::Predecessors;
 use crate::platform::{NoPlatform, PlatformRules};
-use skep_proto::model::{Moment, NodeId, Revision, Seed, Service, ServiceId, Slot, Task, TaskState};
+use crate::successors::images;
+use skep_proto::model::{Moment, NodeId, Revision, Seed, Service, ServiceId, Slot, Task};
 
 use super::addresses::AddressBudget;
 use super::explain::explain;
@@ -258,11 +259,7 @@ impl<'a> PassBuilder<'a> {
     fn nodes_with_images(&self, service: &Service, revision: &Revision) -> BTreeSet<usize> {
         let Some(fetches) = self.fetches else { return BTreeSet::new() };
         let images = ImageSet::of(service.id, &revision.task.container);
-        let has_them = |task: &&Task| {
-            let is_same = |it: &Revision| it.task.container.images().eq(revision.task.container.images());
-            task.status.state == TaskState::Running && service.revision_of(task).is_some_and(|it| is_same(it))
-        };
-        let hosts = self.state.tasks_of(service.id).filter(has_them).filter_map(|task| task.node);
+        let hosts = images::nodes_with(self.state, service, images).into_iter();
         let fetched = fetches.of(images).filter(|(_, supply)| **supply == ImageSupply::Ready).map(|(node, _)| node);
         hosts.chain(fetched).filter_map(|node| self.nodes.find(node)).collect()
     }

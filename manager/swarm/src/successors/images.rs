@@ -73,7 +73,7 @@ impl ImageNeeds {
 }
 
 /// Returns the nodes on which a service runs with these images.
-fn nodes_with(state: &State, service: &Service, images: ImageSet) -> BTreeSet<NodeId> {
+pub(crate) fn nodes_with(state: &State, service: &Service, images: ImageSet) -> BTreeSet<NodeId> {
     let revisions = service.revisions.iter().filter(|(_, it)| ImageSet::of(service.id, &it.task.container) == images);
     let versions = BTreeSet::from_iter(revisions.map(|(version, _)| *version));
     let has_them = |task: &&Task| task.status.state == TaskState::Running && versions.contains(&task.spec_version);
