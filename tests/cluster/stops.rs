@@ -62,13 +62,19 @@ fn program_that_installs_its_handler_after_the_stop_signal_gets_the_signal_again
     let network = TestNetwork::new();
     let machine = &single(&network);
     // The hook ends the start of the program. Its handler comes later than the signal, unless the machine stalls.
-    let script = "until [ -e /go ]; do sleep 0.1; done; sleep 2; trap exit TERM; sleep 999 & wait";
-    let file = format!(
-        "services: {{db: {{image: tools, command: [sh, -c, \"{script}\"], stop_grace_period: 1h, \
-         pre_stop: [{{command: [sh, -c, ': >/go']}}], deploy: {{update_config: {{monitor: 1ms}}}}}}}}"
-    );
+    let late = "sleep 2; trap exit TERM; sleep 999 & wait";
+    // Node.js starts with a handler like the second one.
+    let starts =
+        [("db", "until [ -e /go ]; do sleep 0.1; done"), ("node", "trap 'trap - TERM' TERM; sleep 999 & wait")];
+    let line = |(name, start): (&str, &str)| {
+        format!(
+            "  {name}: {{image: tools, command: [sh, -c, \"{start}; {late}\"], stop_grace_period: 1h, \
+             pre_stop: [{{command: [sh, -c, ': >/go']}}], deploy: {{update_config: {{monitor: 1ms}}}}}}\n"
+        )
+    };
+    let file = format!("services:\n{}", starts.map(line).concat());
     machine.skep_with(&["stack", "deploy", "--resolve-image", "never", "-c", "-", "shop"], file.as_bytes()).ok();
-    machine.skep(&["service", "scale", "--timeout", "60s", "shop_db=0"]).ok();
+    machine.skep(&["service", "scale", "--timeout", "60s", "shop_db=0", "shop_node=0"]).ok();
 }
 
 #[test]

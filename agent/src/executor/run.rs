@@ -203,9 +203,9 @@ impl RuntimeExecutor {
             self.supervisor.before_stop(task, hook_time).await;
             self.signals.record(task, grace);
         }
-        let is_signal_lost = is_running && !self.runtime.handles_stop_signal(&id);
+        let had_handler = self.runtime.handles_stop_signal(&id);
         let stopped = tokio::select! {
-            never = Box::pin(repeat_when_handled(&self.runtime, &id)), if is_signal_lost => match never {},
+            never = Box::pin(repeat_when_handled(&self.runtime, &id, had_handler)), if is_running => match never {},
             stopped = self.containers.stop(id.as_str(), StopRequest { signal: None, timeout: Some(grace) }) => stopped,
             never = Box::pin(self.kill_unless_working(task, grace)) => match never {},
         };

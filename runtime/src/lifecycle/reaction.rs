@@ -23,11 +23,12 @@ impl Runtime {
     }
 }
 
-/// Returns whether a process catches, blocks or awaits a signal.
+/// Returns whether a process catches, blocks or awaits a signal, or is about to take it.
 pub(super) fn handles(pid: u32, signal: i32) -> bool {
     let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
     let status = read("status");
-    let masks = status.lines().filter_map(|line| line.strip_prefix("SigCgt:").or(line.strip_prefix("SigBlk:")));
+    let fields = status.lines().filter_map(|line| line.split_once(':'));
+    let masks = fields.filter(|(name, _)| ["SigCgt", "SigBlk", "ShdPnd"].contains(name)).map(|(_, mask)| mask);
     let mask = masks.filter_map(|text| u128::from_str_radix(text.trim(), 16).ok()).fold(0, |all, mask| all | mask);
     // An init process, such as tini, has its signals unblocked while it waits for them.
     (mask << 1 >> signal) & 1 == 1 || read("wchan").contains("sigtimedwait")

@@ -18,6 +18,9 @@ pub(super) const SIGKILL: i32 = 9;
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
+/// The number of looks in the first of these intervals.
+const FIRST_LOOKS: u32 = 5;
+
 /// The exit code after SIGKILL.
 const CODE_KILLED: i32 = 128 + SIGKILL;
 
@@ -48,7 +51,10 @@ impl StopSignals {
 
 /// Sends the stop signal again when the program has begun to handle it. The kernel has dropped the first one, as it does
 /// for the first process of a container that has no handler yet.
-pub(super) async fn repeat_when_handled(runtime: &Arc<Runtime>, id: &ContainerId) -> Infallible {
+pub(super) async fn repeat_when_handled(runtime: &Arc<Runtime>, id: &ContainerId, had_handler: bool) -> Infallible {
+    if had_handler && keeps_handler(runtime, id).await {
+        std::future::pending::<()>().await;
+    }
     // A shell blocks all signals for a moment while it starts a command, so one look is not enough.
     let mut looks = 0;
     while looks < 2 {
@@ -60,6 +66,17 @@ pub(super) async fn repeat_when_handled(runtime: &Arc<Runtime>, id: &ContainerId
         let _ = runtime.signal(id, signal).await;
     }
     std::future::pending().await
+}
+
+/// Returns whether a program still handles its signal just after it. Node.js starts with a handler that only removes itself.
+async fn keeps_handler(runtime: &Runtime, id: &ContainerId) -> bool {
+    for _ in 0..FIRST_LOOKS {
+        sleep(LOOK_EVERY / FIRST_LOOKS).await;
+        if !runtime.handles_stop_signal(id) {
+            return false;
+        }
+    }
+    true
 }
 
 /// A user who sets no grace period asks for the kill.
