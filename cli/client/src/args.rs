@@ -270,9 +270,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Version(flags) => block_on(version::run(&host, &flags)),
         Command::Node(group) => match group.into_inner() {
             NodeGroup::Add(flags) => block_on(until_interrupted(add::run(&host, &flags))),
-            NodeGroup::Reboot(flags) => block_on(until_interrupted(async {
-                reboot::run(&Daemon::connect(&host).await?, &flags).await.map(|()| Exit::Done)
-            })),
+            NodeGroup::Reboot(flags) => block_on(async { reboot::run(&host, &flags).await.map(|()| Exit::Done) }),
             NodeGroup::Client(NodeCommand::Rm(flags)) if flags.uninstall => {
                 block_on(until_interrupted(uninstall::run(&host, &flags)))
             }

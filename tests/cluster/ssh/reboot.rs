@@ -89,3 +89,50 @@ fn only_node_reboots_if_its_system_asks_and_returns_without_its_command() {
     assert_has(&server.sh("skep node reboot").ok(), &["Continuing", "m1: is back"]);
     assert_eq!(boots(&site), ["2"]);
 }
+
+#[test]
+fn interrupt_lets_the_command_finish_and_ends_the_drain_at_once() {
+    if !can_run() {
+        return;
+    }
+    let site = swarm(1, "");
+    let server = &site.servers[0];
+    let patch = "echo begun >>/tmp/patch; until [ -e /tmp/go ]; do sleep 0.1; done; echo ended >>/tmp/patch";
+    let start = || {
+        site.operator
+            .sh(&format!("setsid {REBOOT} --run '{patch}' >/run/skep.log 2>&1 & echo $! >/run/client.pid"))
+            .ok()
+    };
+    let wait_for_line = |text| wait_for(text, SOON, || site.operator.sh("cat /run/skep.log").out.find(text));
+    // A terminal sends its signal to the ssh processes too.
+    let interrupt = || {
+        site.operator.sh("kill -INT -$(cat /run/client.pid)").ok();
+        wait_for_line("interrupted");
+    };
+    // This task keeps the drain open.
+    server.sh("skep service create --update-monitor 1ms --name deaf --stop-grace-period 1h box sleep 999").ok();
+    start();
+    wait_for_value("the command", "begun\n", || server.sh("cat /tmp/patch").out);
+    interrupt();
+    start();
+    wait_for_line("waiting for the command of an earlier run");
+    server.sh("touch /tmp/go").ok();
+    let availability = || server.sh("skep node inspect m1 --format {{.Spec.Availability}}").out;
+    wait_for_value("the drain", "drain\n", availability);
+    assert_eq!(server.sh("cat /tmp/patch").ok(), "begun\nended\nbegun\nended\n");
+    interrupt();
+    assert_has(&site.operator.sh("cat /run/skep.log").ok(), &["m1: its drain has ended"]);
+    assert_eq!((availability(), boots(&site)), ("active\n".to_owned(), vec!["0".to_owned()]));
+}
+
+#[test]
+fn reboot_waits_for_no_task_that_a_pause_keeps_out() {
+    if !can_run() {
+        return;
+    }
+    let site = swarm(3, "");
+    let create = "skep service create --init --update-monitor 1ms --replicas 3 --replicas-max-per-node 1";
+    site.servers[0].sh(&format!("{create} --name each box sleep 999; skep node update --availability pause m3")).ok();
+    let printed = site.operator.sh(&format!("{REBOOT} --timeout 60s m3")).ok();
+    assert_has(&printed, &["m3: is back, and takes no tasks until `skep node update --availability active m3`"]);
+}

@@ -283,10 +283,11 @@ pub(super) fn parse_machine(text: &str) -> anyhow::Result<SshHost> {
 /// Ends `work` at Ctrl-C. A question for a password and a drain both take over that signal for good.
 pub(crate) async fn until_interrupted<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::select! {
-        done = Box::pin(work) => done,
+        biased;
         _ = tokio::signal::ctrl_c() => {
             Err(CommandError { exit: Exit::Failed, message: "interrupted; the same command continues".to_owned() }.into())
         }
+        done = Box::pin(work) => done,
     }
 }
 

@@ -16,7 +16,7 @@ use skep_proto::model::{Availability, NodeSpec, ServiceSpec};
 use skep_proto::pb;
 use tokio::time::sleep;
 
-use super::login::{Login, with_result};
+use super::login::{Login, until_interrupted, with_result};
 use super::nodes::{self, despite_election, until};
 use super::swarm::{NodeMachine, ReachedSwarm};
 use super::tour::{MachineTour, TourVerb, in_turn, unlock};
@@ -34,6 +34,12 @@ const VERB: TourVerb = TourVerb { present: "reboot", past: "rebooted" };
 
 /// Time between two logins to a machine that boots. A firewall may block a client after six logins in half a minute.
 const LOGIN_PAUSE: Duration = Duration::from_secs(6);
+
+/// A command that fails tries for this time to end its drain. Then it leaves that to the leader.
+const UNDO_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// After this time, the command says for which service it waits.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// Flags of `node reboot`.
 #[derive(Args, Clone, Debug)]
@@ -69,11 +75,20 @@ impl NodeRebootFlags {
 /// The number of running tasks of each service, by its name.
 type RunningTasks = BTreeMap<String, u32>;
 
+/// A service that runs fewer tasks than before a reboot.
+struct MissingTasks {
+    service: String,
+    running: u32,
+    wanted: u32,
+}
+
 struct SwarmReboot<'a> {
     tour: MachineTour,
     flags: &'a NodeRebootFlags,
     /// The machines of the managers, as the user reaches them. One takes the calls while another reboots.
     managers: Vec<NodeMachine>,
+    /// The machine that is drained, and whose reboot has not begun. It works again when this command fails.
+    draining: Option<NodeMachine>,
     /// Whether the machine of this command has begun to reboot.
     is_leaving: bool,
 }
@@ -82,29 +97,39 @@ struct SwarmReboot<'a> {
 ///
 /// # Errors
 /// At the first machine that cannot be drained, or does not return with its services.
-pub(crate) async fn run(daemon: &Daemon, flags: &NodeRebootFlags) -> anyhow::Result<()> {
-    let tour = MachineTour::begin(daemon, VERB).await?;
+pub(crate) async fn run(host: &str, flags: &NodeRebootFlags) -> anyhow::Result<()> {
+    let tour = until_interrupted(async { MachineTour::begin(&Daemon::connect(host).await?, VERB).await }).await?;
     let managers = tour.swarm.nodes.iter().filter(|node| node.manager.is_some());
     let managers = managers.map(|node| tour.swarm.machine_of(node)).collect::<anyhow::Result<_>>()?;
-    let mut reboot = SwarmReboot { tour, flags, managers, is_leaving: false };
-    let (due, continues) = reboot.plan().await.map_err(|error| with_result(&error, "no node was rebooted"))?;
-    if flags.dry_run {
-        return reboot.describe(&due).await;
+    let mut reboot = SwarmReboot { tour, flags, managers, draining: None, is_leaving: false };
+    let result = until_interrupted(reboot.visit_all()).await;
+    if let Some(machine) = &reboot.draining {
+        let ended = tokio::time::timeout(UNDO_TIME_MAX, reboot.end_drain(machine)).await;
+        let end = if matches!(ended, Ok(Ok(()))) { "has ended" } else { "ends by itself within a minute" };
+        print(&format!("{}: its drain {end}\n", machine.name))?;
     }
-    for machine in due.iter().filter(|_| !continues) {
-        reboot.end_drain(machine).await?;
-    }
-    let count = in_turn(VERB, &due, async |machine, count| reboot.visit(machine, count).await).await?;
-    if reboot.is_leaving {
-        return Ok(());
-    }
-    if count > 0 || continues {
-        reboot.rebalance().await?;
-    }
-    print(&format!("Rebooted {count} of {} nodes.\n", due.len()))
+    result
 }
 
 impl SwarmReboot<'_> {
+    async fn visit_all(&mut self) -> anyhow::Result<()> {
+        let (due, continues) = self.plan().await.map_err(|error| with_result(&error, "no node was rebooted"))?;
+        if self.flags.dry_run {
+            return self.describe(&due).await;
+        }
+        for machine in due.iter().filter(|_| !continues) {
+            self.end_drain(machine).await?;
+        }
+        let count = in_turn(VERB, &due, async |machine, count| self.visit(machine, count).await).await?;
+        if self.is_leaving {
+            return Ok(());
+        }
+        if count > 0 || continues {
+            self.rebalance().await?;
+        }
+        print(&format!("Rebooted {count} of {} nodes.\n", due.len()))
+    }
+
     fn daemon(&self) -> &Daemon {
         &self.tour.swarm.daemon
     }
@@ -210,17 +235,45 @@ impl SwarmReboot<'_> {
             }
         }
         *rebooted += 1;
-        match before {
-            Some(before) => until(self.flags.timeout, || self.require_running(&before)).await?,
+        let availability = self.entry(machine).await?.node.unwrap_or_default().spec.unwrap_or_default().availability();
+        let takes_tasks = availability == pb::Availability::Active;
+        match before.filter(|_| takes_tasks) {
+            Some(before) => self.until_running(machine, &before).await?,
             None => until_tasks_follow(self.daemon(), &machine.name, &id_of(machine), self.flags.timeout).await?,
         }
         self.remove_mark(machine).await?;
-        print(&format!("{}: is back, and its services run\n", machine.name))
+        let name = &machine.name;
+        print(&match takes_tasks {
+            true => format!("{name}: is back, and its services run\n"),
+            false => format!(
+                "{name}: is back, and takes no tasks until `skep node update --availability active {}`\n",
+                quote(name)
+            ),
+        })
+    }
+
+    /// Waits until all tasks run that ran before a reboot. Names a service that takes long.
+    async fn until_running(&self, machine: &NodeMachine, before: &RunningTasks) -> anyhow::Result<()> {
+        let mut running = pin!(until(self.flags.timeout, || self.require_running(before)));
+        if let Ok(result) = tokio::time::timeout(SILENCE_MAX, &mut running).await {
+            return result;
+        }
+        if let Ok(Some(MissingTasks { service, running, wanted })) = self.missing_tasks(before).await {
+            print(&format!(
+                "{}: is back; waiting for {service}, which runs {running} of {wanted} tasks\n",
+                machine.name
+            ))?;
+        }
+        running.await
     }
 
     /// Runs the user's command, and returns whether the machine must reboot.
     async fn prepare(&self, machine: &NodeMachine) -> anyhow::Result<bool> {
         let (mut login, _) = self.tour.settle(machine).await?;
+        if login.run("command_runs").await.context("look for an earlier command")? == "yes" {
+            login.say("waiting for the command of an earlier run")?;
+            login.run("await_command").await.context("wait for the earlier command")?;
+        }
         if let Some(command) = &self.flags.run {
             login.say("running the command")?;
             login.run(&format!("run_command {}", quote(command))).await.context("run the command")?;
@@ -244,17 +297,17 @@ impl SwarmReboot<'_> {
         let key = self.tour.unlock_key(&info).await?;
         login.say("draining")?;
         self.is_leaving = matches!(machine.host, DaemonHost::Local(_));
-        let begun = async {
-            self.drain(machine).await?;
-            login.say(match self.is_leaving {
-                true => "rebooting this machine; its node returns by itself, and the same command then ends the run",
-                false => "rebooting",
-            })?;
-            login.run_last("reboot_machine").await.context("reboot")
-        };
-        if let Err(error) = begun.await {
-            self.end_drain(machine).await?;
-            return Err(error);
+        self.draining = Some(machine.clone());
+        self.drain(machine).await?;
+        login.say(match self.is_leaving {
+            true => "rebooting this machine; its node returns by itself, and the same command then ends the run",
+            false => "rebooting",
+        })?;
+        // After an interruption from here on, the machine may be going down.
+        self.draining = None;
+        if let Err(error) = login.run_last("reboot_machine").await {
+            self.draining = Some(machine.clone());
+            return Err(error.context("reboot"));
         }
         drop(login);
         if self.is_leaving { Ok(()) } else { self.wait_for_return(machine, key.as_deref()).await }
@@ -347,15 +400,17 @@ impl SwarmReboot<'_> {
         Ok(self.services().await?.into_iter().map(|(spec, entry)| (spec.name.to_string(), entry.running)).collect())
     }
 
+    async fn missing_tasks(&self, before: &RunningTasks) -> anyhow::Result<Option<MissingTasks>> {
+        Ok(self.services().await?.into_iter().find_map(|(spec, entry)| {
+            let (service, running) = (spec.name.to_string(), entry.running);
+            let wanted = entry.desired.saturating_sub(entry.completed).min(*before.get(&service)?);
+            (running < wanted).then_some(MissingTasks { service, running, wanted })
+        }))
+    }
+
     async fn require_running(&self, before: &RunningTasks) -> anyhow::Result<()> {
-        for (spec, entry) in self.services().await? {
-            let (name, running) = (spec.name.as_str(), entry.running);
-            let wanted = before.get(name).map_or(0, |count| entry.desired.saturating_sub(entry.completed).min(*count));
-            if running < wanted {
-                bail!("start service {name} again: {running} of {wanted} tasks run; see `skep service ps {name}`");
-            }
-        }
-        Ok(())
+        let Some(MissingTasks { service, running, wanted }) = self.missing_tasks(before).await? else { return Ok(()) };
+        bail!("start service {service} again: {running} of {wanted} tasks run; see `skep service ps {service}`")
     }
 
     /// Spreads the services whose tasks can move without a pause. A failure leaves them as they run.

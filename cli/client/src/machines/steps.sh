@@ -224,11 +224,22 @@ upgrade_package() {
   start_previous start
 }
 
+# A user's command outlives an interrupted run, and holds this lock. The servers that it starts do not.
+command_lock=/run/skep-reboot.lock
+
+command_runs() {
+  flock -n $command_lock true || echo yes
+}
+
+await_command() {
+  flock $command_lock true
+}
+
 # Runs a user's command. Its output can be long, so it stays on the machine.
 run_command() {
   log=/var/log/skep-reboot.log
   (umask 077; : >$log)
-  DEBIAN_FRONTEND=noninteractive sh -c "$1" >>$log 2>&1 || fail "it has exited with $?: $(tail -n 5 $log)
+  DEBIAN_FRONTEND=noninteractive flock -o $command_lock sh -c "$1" >>$log 2>&1 || fail "it has exited with $?: $(tail -n 5 $log)
 see $log there"
 }
 

@@ -75,7 +75,11 @@ impl MachineTour {
 
     fn machine_of(&self, node: &KnownNode) -> anyhow::Result<NodeMachine> {
         let verb = self.verb.present;
-        ensure!(node.is_up, "{verb} {}: it is not ready; start or remove it, or name the other nodes", node.name);
+        let (name, id) = (&node.name, id_text(&node.id));
+        ensure!(
+            node.is_up,
+            "{verb} {name}: it is not ready; start or remove it (its id is {id}), or name the other nodes"
+        );
         self.swarm.machine_of(node)
     }
 
