@@ -142,7 +142,7 @@ fn repository_with_a_procfile_needs_no_compose_file() {
     );
     assert_eq!(manager.column(&["service", "ps", "-f", "desired-state=running", "shop_web"], "{{.ID}}"), before);
     let state = || manager.column(&["stack", "ls"], "{{.State}}");
-    assert_eq!(state(), ["awake"]);
+    assert_eq!(state(), ["running"]);
     skep(manager, &format!("node update -d --availability drain {}", manager.hostname)).ok();
     wait_for_value("the state without a server", ["degraded"], state);
 }

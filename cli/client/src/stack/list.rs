@@ -141,7 +141,7 @@ pub(super) async fn stacks(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result
         let state = match (asleep.contains(name), degraded.contains(name)) {
             (true, _) => "asleep",
             (false, true) => "degraded",
-            (false, false) => "awake",
+            (false, false) => "running",
         };
         let mut fields = followed.get(name).unwrap_or(&plain).clone();
         fields["Name"] = json!(name);
