@@ -52,8 +52,8 @@ pub fn stop_time_max(grace: Duration) -> Duration {
 #[must_use]
 pub fn kill_reason(grace: Duration) -> String {
     format!(
-        "{KILLED}{}s after its stop signal; raise `stop_grace_period` if it needs longer, or add `init: true` if it \
-         ignores the signal",
+        "{KILLED}{}s after its stop signal; let it exit when its work is done, raise `stop_grace_period` if it needs \
+         longer, or add `init: true` if it ignores the signal",
         grace.as_secs_f64()
     )
 }
