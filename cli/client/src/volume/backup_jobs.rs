@@ -153,6 +153,9 @@ fn line(job: &pb::BackupJob) -> String {
         (Phase::Running, Kind::Restore) => format!("writing {} on {node}", decimal_size(job.total_bytes)),
         (Phase::Running, Kind::Remove) => format!("deleting on {node}"),
         (Phase::Running, _) => format!("reading on {node}"),
+        (Phase::Stopping, _) if !job.services.is_empty() && job.stopped_slots.is_empty() => {
+            format!("preparing {node} for {}", job.services.join(", "))
+        }
         (Phase::Stopping, _) if !job.services.is_empty() => format!("stopping {}", job.services.join(", ")),
         (Phase::Stopping | Phase::Installing | Phase::Binding, _) => {
             format!("installing on {node}{}", verdict::obstacle(job.verdict.as_ref()))
