@@ -57,7 +57,7 @@ fn release_and_rollback_succeed_while_a_node_is_paused_or_off() {
     });
     assert_has(&skep(manager, "stack ls").ok(), "degraded");
     let released = deploy(manager, "3", ONE_ON_EACH);
-    assert_has(&released.err, "service s_api runs 2 of 3 replicas");
+    assert_has(&released.err, "service s_api runs 2 of 3 replicas, because node m2 is paused and node m3 is down\n");
     released.ok();
     assert_eq!(release_of(manager, "s_web"), "V=3 1");
     skep(manager, "stack rollback s").ok();
@@ -90,8 +90,10 @@ fn stack_rollback_undoes_the_last_release_and_asks_when_in_doubt() {
 
     deploy(&machine, "5", web).ok();
     skep(&machine, "service scale s_web=2").ok();
-    skep(&machine, "stack rollback s").ok();
+    assert_has(&skep(&machine, "stack rollback s").ok(), "Returning to revision ");
     assert_eq!(release_of(&machine, "s_web"), "V=2 2");
+    skep(&machine, "stack rollback --to 1 s").ok();
+    assert_has(&skep(&machine, "stack rollback s").refused(1), "is rolled back already, and no release is older");
 }
 
 #[test]

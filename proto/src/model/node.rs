@@ -301,6 +301,22 @@ impl Node {
         is_able && self.spec.availability == Availability::Active
     }
 
+    /// Says why a node does not accept tasks, in the words that follow its name.
+    #[must_use]
+    pub fn absence(&self) -> String {
+        let why = match (self.status.state, self.spec.availability) {
+            (NodeState::Down, _) => "is down",
+            (NodeState::Disconnected, _) => "is stopped",
+            (NodeState::Unknown, _) => "has not connected yet",
+            (NodeState::Ready, Availability::Drain) => "is drained",
+            (NodeState::Ready, Availability::Pause) => "is paused",
+            (NodeState::Ready, Availability::Active) => {
+                return format!("cannot start tasks: {}", self.description.trouble);
+            }
+        };
+        why.to_owned()
+    }
+
     /// Returns whether the managers know which tasks are running on the node. Returns `false` if
     /// the node is down, or if the node has not connected since the cluster was recreated.
     #[must_use]

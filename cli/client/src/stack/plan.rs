@@ -37,7 +37,8 @@ pub(super) fn applied(name: &str, plan: &pb::StackPlan) -> String {
         let changes = specs.flat_map(|(old, new)| diff::rollback_lines(old, new)).map(|line| format!("    {line}\n"));
         Some(format!("{} {} {}\n{}", words(step.action())?.2, step.kind, step.name, String::from_iter(changes)))
     };
-    in_order(&plan.steps).into_iter().filter_map(line).collect()
+    let target = (plan.restores > 0).then(|| format!("Returning to revision {}\n", plan.restores));
+    target.into_iter().chain(in_order(&plan.steps).into_iter().filter_map(line)).collect()
 }
 
 /// Sorts the steps so that each one follows those that it waits for.

@@ -118,7 +118,9 @@ fn before_last_release(state: &State, service: &Service) -> Result<u64, ApiError
                 "{doubt}; `skep service rollback --to {version} {name}` returns to the release before the one that runs"
             )
         }
-        (doubt, None) => format!("{}; see `skep service history {name}`", doubt.unwrap_or_default()),
+        (doubt, None) => {
+            format!("{}; see `skep service history {name}`, and name a version with --to", doubt.unwrap_or_default())
+        }
     };
     Err(ApiError::NotPossible { action: "roll back", name, reason })
 }

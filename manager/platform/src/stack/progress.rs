@@ -47,6 +47,8 @@ pub fn stack_progress(state: &State, leader_state: &LeaderState, name: &str) -> 
         // A held service has no task. Its only slot explains the wait to other commands than a deploy.
         let is_held = stack.is_some_and(|stack| stack.dependencies_of(service.id).is_some());
         progress.slots.retain(|slot| !slot.error.is_empty() && !is_held);
+        // A replica may lack a node for long, while the others say what the deploy waits for.
+        progress.slots.sort_by_key(|slot| slot.state() == pb::TaskState::Pending);
         progress.slots.truncate(1);
         let jobs = stack.and_then(|stack| stack.jobs_before_update_of(service.id));
         // A service with a deferred update still runs its old spec, so it has not converged yet.

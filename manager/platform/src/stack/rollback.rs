@@ -8,7 +8,7 @@ use super::database_image;
 use super::draft::{StackDraft, StackTransaction, keep_scaled_replicas};
 use super::objects::used_by;
 use super::revision::without_counters;
-use super::rollback_target::{DefaultTarget, default_target};
+use super::rollback_target::{DefaultTarget, RollbackDoubt, default_target};
 use crate::images::records::lost_image;
 use crate::releases::can_keep_replicas;
 use crate::releases::steps::{current_run, step_names};
@@ -39,6 +39,9 @@ pub fn rollback(
             DefaultTarget { revision: Some(target), doubt: Some(doubt) } => {
                 let command = format!("skep stack rollback --to {} {name}", target.number);
                 return Err(refuse(format!("{doubt}; `{command}` returns to the release before the one that runs")));
+            }
+            DefaultTarget { revision: None, doubt: Some(doubt @ RollbackDoubt::Repeated) } => {
+                return Err(refuse(format!("{doubt}, and no release is older; {see}, and name a revision with --to")));
             }
             DefaultTarget { revision: None, .. } => {
                 let changed = stack
@@ -163,6 +166,7 @@ pub(super) fn restore(
         ended.message.extend(notices.iter().flat_map(|notice| ["; ", notice.as_str()]));
     }
     let is_automatic = ended.is_some();
+    draft.plan.restores = target.number;
     let mut transaction = draft.finish(restoring(target, now), ended);
     mark_as_rollback(state, &mut transaction.changes, is_automatic);
     transaction

@@ -32,6 +32,9 @@ use skep_manager_state::store::{ImageSet, ImageSupply, LeaderState, State};
 /// lines. The totals in the report include all slots.
 pub(crate) const SLOTS_SHOWN_MAX: usize = 64;
 
+/// With more nodes that take no tasks, the scheduler's counts explain a missing replica.
+const AWAY_NAMED_MAX: usize = 3;
+
 /// How many tasks of a service should run, and how many run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TaskCount {
@@ -78,8 +81,17 @@ pub fn accept_absent_replicas(state: &State, service: &Service, progress: &mut p
         return None;
     }
     progress.converged = true;
-    let reason = skep_proto::verdict::service::reasons(progress).into_iter().next().unwrap_or_default();
-    Some(format!("service {} runs {} of {} replicas: {reason}", service.spec.name, progress.running, progress.desired))
+    let counts = format!("service {} runs {} of {} replicas", service.spec.name, progress.running, progress.desired);
+    let away = state.nodes().filter(|node| !node.accepts_tasks() && service.spec.task.placement.allows(node));
+    let mut away = Vec::from_iter(away.map(|node| format!("node {} {}", node.description.hostname, node.absence())));
+    away.sort();
+    if (1..=AWAY_NAMED_MAX).contains(&away.len()) {
+        return Some(format!("{counts}, because {}", away.join(" and ")));
+    }
+    Some(format!(
+        "{counts}: {}",
+        skep_proto::verdict::service::reasons(progress).into_iter().next().unwrap_or_default()
+    ))
 }
 
 /// Returns a message if a service of a stack has no tasks because of its `depends_on`.

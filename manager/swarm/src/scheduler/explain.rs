@@ -81,7 +81,7 @@ pub(super) fn explain(need: &TaskRequirements<'_>, nodes: &NodeSet<'_>, of: impl
 fn detail(need: &TaskRequirements<'_>, nodes: &NodeSet<'_>, index: usize, rejection: Rejection<'_>) -> String {
     let candidate = nodes.get(index);
     match rejection {
-        Rejection::Unavailable => unavailable_reason(candidate.node),
+        Rejection::Unavailable => candidate.node.absence(),
         Rejection::Constraint(constraint) if constraint.key.ends_with(skep_proto::model::confine::CONFINE_LABEL) => {
             "cannot confine tasks (run `skep system check` there)".to_owned()
         }
@@ -112,19 +112,6 @@ fn detail(need: &TaskRequirements<'_>, nodes: &NodeSet<'_>, index: usize, reject
 
 fn is_paused(node: &Node) -> bool {
     node.status.state == NodeState::Ready && node.spec.availability == Availability::Pause
-}
-
-/// Returns why a node does not accept tasks.
-fn unavailable_reason(node: &Node) -> String {
-    let why = match (node.status.state, node.spec.availability) {
-        (NodeState::Down, _) => "is down",
-        (NodeState::Disconnected, _) => "is stopped",
-        (NodeState::Unknown, _) => "has not connected yet",
-        (NodeState::Ready, Availability::Drain) => "is drained",
-        (NodeState::Ready, Availability::Pause) => "is paused",
-        (NodeState::Ready, Availability::Active) => return format!("cannot start tasks: {}", node.description.trouble),
-    };
-    why.to_owned()
 }
 
 fn cpus(nano: u64) -> String {
