@@ -69,7 +69,7 @@ fn drain_command_warns_about_tasks_that_cannot_move() {
     let (manager, workers) = cluster(&network, 1);
     manager.skep(&["service", "create", "--name", "pin", "--constraint", "node.hostname==m2", "skep/hello"]).ok();
     let result = manager.skep(&["node", "update", "--availability", "drain", "m2"]);
-    assert!(result.err.contains("1 of the tasks moved off node m2 do not run: pin.1"), "{result:?}");
+    assert!(result.err.contains("1 of the tasks of node m2 do not run: pin.1"), "{result:?}");
     result.ok();
     assert!(workers[0].container_pids().is_empty());
 }

@@ -113,12 +113,12 @@ impl<'a> NodeProgressBuilder<'a> {
             Some(reason) if !ends_by_itself => {
                 self.progress.unschedulable += 1;
                 let why = placement_reason(self.state, next);
-                let why = why.unwrap_or_else(|| format!("moved, and waits for a node: {reason}"));
+                let why = why.unwrap_or_else(|| format!("has stopped, and waits for a node: {reason}"));
                 self.add_move(next, why);
             }
             _ => {
                 self.progress.starting += 1;
-                self.add_move(next, "moved, and does not run elsewhere yet".to_owned());
+                self.add_move(next, "has stopped, and does not run elsewhere yet".to_owned());
             }
         }
     }
@@ -136,7 +136,7 @@ impl<'a> NodeProgressBuilder<'a> {
         if let Some(node) = self.state.away_obstacle(task) {
             return format!("waits for node {}, whose daemon is away", node.description.hostname);
         }
-        if !task.desired.is_live() || matches!(task.slot, Slot::Node(_)) {
+        if !task.desired.is_live() {
             return "is being stopped".to_owned();
         }
         let newer: Vec<&Task> =
@@ -151,7 +151,7 @@ impl<'a> NodeProgressBuilder<'a> {
         let failed = failed.map(|ended| format!("its replacement failed: {}", ended.status.error));
         let reasons: Vec<String> =
             failed.into_iter().chain(next.map(|next| self.describe_replacement(next))).chain(minimum).collect();
-        if reasons.is_empty() { "waits to be moved".to_owned() } else { reasons.join("; ") }
+        if reasons.is_empty() { "waits for its turn".to_owned() } else { reasons.join("; ") }
     }
 
     fn describe_replacement(&self, next: &Task) -> String {
@@ -190,6 +190,8 @@ impl<'a> NodeProgressBuilder<'a> {
     fn add_arriving(&mut self) {
         if self.node.accepts_tasks() {
             self.add_global_tasks();
+        } else {
+            self.progress.warnings.push(format!("node {} {}", self.node.description.hostname, self.node.absence()));
         }
         let (state, node) = (self.state, self.node);
         let waiting = state.unassigned().flat_map(|(_, tasks)| tasks).filter(|task| awaits_node(state, task, node));

@@ -11,6 +11,15 @@ use crate::json::id_text;
 /// reason, and a long list does not help.
 const REASONS_MAX: usize = 3;
 
+/// What the display says about services that are not finished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MoveDetail {
+    /// Nothing. A file keeps each line, and most steps take a moment.
+    Results,
+    /// Their present step.
+    Steps,
+}
+
 /// Progress of the tasks that must leave a node or start on it.
 #[derive(Debug, Default)]
 pub(super) struct TaskMoves {
@@ -36,19 +45,20 @@ impl TaskMoves {
     }
 
     /// Returns the lines for the display, or no lines if no task had to move or start.
-    pub(super) fn lines(&self) -> Vec<String> {
+    pub(super) fn lines(&self, detail: MoveDetail) -> Vec<String> {
         if self.total == 0 {
             return Vec::new();
         }
         let done = self.total - open(&self.last).min(self.total);
         let verb = if self.drains() { "moved" } else { "started" };
-        let overall = format!("overall progress: {done} out of {} tasks {verb}", self.total);
+        let shows_steps = detail == MoveDetail::Steps || self.is_done();
+        let overall = shows_steps.then(|| format!("overall progress: {done} out of {} tasks {verb}", self.total));
         let is_whole = self.last.moves.len() >= open(&self.last) as usize;
         let line = |name: &String| match self.last.moves.iter().find(|task| task.service_name == *name) {
-            Some(task) => Some(format!("{name}: {}", without_advice(&task.reason))),
+            Some(task) => shows_steps.then(|| format!("{name}: {}", without_advice(&task.reason))),
             None => is_whole.then(|| format!("{name}: {}", if self.drains() { "has left the node" } else { "runs" })),
         };
-        [overall].into_iter().chain(self.services.iter().filter_map(line)).collect()
+        overall.into_iter().chain(self.services.iter().filter_map(line)).collect()
     }
 
     /// Returns a message if tasks that have waited for the node keep failing there, or if no other node gets the image of a task.
@@ -82,7 +92,7 @@ impl TaskMoves {
         let (count, unconfirmed) = (self.last.unschedulable, self.last.unconfirmed);
         let reasons = task_reasons(&self.last.moves).join("\n  ");
         let stranded =
-            (count > 0).then(|| format!("WARNING: {count} of the tasks moved off node {node} do not run: {reasons}"));
+            (count > 0).then(|| format!("WARNING: {count} of the tasks of node {node} do not run: {reasons}"));
         let unconfirmed = (unconfirmed > 0).then(|| {
             format!(
                 "WARNING: node {node} is down: {unconfirmed} of its tasks may still run there; they stop when the node returns"
@@ -149,12 +159,27 @@ mod tests {
     fn drain_progress_has_one_line_per_service() {
         let mut moves = TaskMoves::default();
         moves.update(drain(2, vec![task(1, "is being stopped"), task(3, "its replacement on m3 is preparing")]));
-        let lines = moves.lines();
+        let lines = moves.lines(MoveDetail::Steps);
         assert_eq!(lines[0], "overall progress: 0 out of 2 tasks moved");
         assert_eq!(lines[1..], ["web: is being stopped"]);
         moves.update(drain(0, Vec::new()));
-        assert_eq!(moves.lines(), ["overall progress: 2 out of 2 tasks moved", "web: has left the node"]);
+        assert_eq!(
+            moves.lines(MoveDetail::Steps),
+            ["overall progress: 2 out of 2 tasks moved", "web: has left the node"]
+        );
         assert!(moves.is_done());
+    }
+
+    #[test]
+    fn file_gets_only_the_results_of_a_short_drain() {
+        let db = || pb::MoveProgress { service_name: "db".into(), ..task(1, "waits for its turn") };
+        let mut moves = TaskMoves::default();
+        moves.update(drain(2, vec![task(1, "is being stopped"), db()]));
+        assert!(moves.lines(MoveDetail::Results).is_empty());
+        moves.update(drain(1, vec![db()]));
+        assert_eq!(moves.lines(MoveDetail::Results), ["web: has left the node"]);
+        moves.update(drain(0, Vec::new()));
+        assert_eq!(moves.lines(MoveDetail::Results), moves.lines(MoveDetail::Steps));
     }
 
     #[test]
@@ -162,7 +187,7 @@ mod tests {
         let mut moves = TaskMoves::default();
         let wait = task(1, "waits for node m2, which has volume v and is drained; make the node active");
         moves.update(pb::NodeProgress { unschedulable: 1, ..drain(0, vec![wait]) });
-        assert_eq!(moves.lines()[1], "web: waits for node m2, which has volume v and is drained");
+        assert_eq!(moves.lines(MoveDetail::Steps)[1], "web: waits for node m2, which has volume v and is drained");
         assert!(moves.warnings("m2")[0].ends_with("and is drained"));
     }
 
@@ -170,7 +195,7 @@ mod tests {
     fn drain_command_shows_no_progress_for_an_empty_node() {
         let mut moves = TaskMoves::default();
         moves.update(drain(0, Vec::new()));
-        assert!(moves.lines().is_empty() && moves.is_done());
+        assert!(moves.lines(MoveDetail::Steps).is_empty() && moves.is_done());
     }
 
     #[test]
@@ -189,9 +214,9 @@ mod tests {
     fn drain_command_warns_about_tasks_that_no_other_node_can_run() {
         let mut moves = TaskMoves::default();
         let stranded =
-            pb::NodeProgress { unschedulable: 1, ..drain(0, vec![task(1, "moved, and waits for a node: none")]) };
+            pb::NodeProgress { unschedulable: 1, ..drain(0, vec![task(1, "has stopped, and waits for a node: none")]) };
         moves.update(stranded);
-        let text = "WARNING: 1 of the tasks moved off node m2 do not run: web.1: moved, and waits for a node: none";
+        let text = "WARNING: 1 of the tasks of node m2 do not run: web.1: has stopped, and waits for a node: none";
         assert_eq!((moves.is_done(), moves.warnings("m2")), (true, vec![text.to_owned()]));
         assert!(TaskMoves::default().warnings("m2").is_empty());
     }

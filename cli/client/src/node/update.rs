@@ -1,5 +1,6 @@
 //! The `node update` command.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use anyhow::bail;
@@ -10,18 +11,21 @@ use tonic::Code;
 
 use super::AvailabilityArg;
 use super::inspect::get;
-use super::moving::TaskMoves;
+use super::moving::{MoveDetail, TaskMoves};
 use super::role::{wait_for_role, warn_about_two_managers};
 use crate::connect::{Daemon, TRIES_MAX};
 use crate::error::{timed_out, usage};
 use crate::exit::Exit;
 use crate::flags::labels::labels;
-use crate::format::progress::Screen;
+use crate::format::progress::{ProgressOutput, Screen};
 use crate::format::units::go_duration;
 use crate::json::meta_id;
 use crate::output::{draw_progress, print, print_to_stderr, progress_output};
 use crate::volume::moving::move_all_from;
 use crate::wait::{WaitFlags, watch};
+
+/// A file or a pipe gets the steps of the tasks only after this time.
+const STEPS_AFTER: Duration = Duration::from_secs(15);
 
 /// Flags of `node update`.
 #[derive(Args, Clone, Debug, Default)]
@@ -132,20 +136,24 @@ pub(crate) async fn retire(daemon: &Daemon, name: &str, id: &str, limit: Duratio
 }
 
 async fn wait_for_tasks(daemon: &Daemon, id: &str, flags: &NodeUpdateFlags, deadline: Instant) -> anyhow::Result<Exit> {
-    let (mut moves, mut screen) = (TaskMoves::default(), Screen::new(progress_output()));
+    let output = progress_output();
+    let (moves, screen) = (RefCell::new(TaskMoves::default()), RefCell::new(Screen::new(output)));
+    let steps_at = Instant::now() + if output == ProgressOutput::Plain { STEPS_AFTER } else { Duration::ZERO };
+    let draw = || {
+        let detail = if Instant::now() >= steps_at { MoveDetail::Steps } else { MoveDetail::Results };
+        if flags.wait.quiet { Ok(()) } else { draw_progress(&mut screen.borrow_mut(), &moves.borrow().lines(detail)) }
+    };
     let open = async || daemon.control().watch_node(pb::RefRequest { r#ref: id.to_owned() }).await;
     let take = |progress: pb::NodeProgress| {
-        moves.update(progress);
-        if !flags.wait.quiet {
-            draw_progress(&mut screen, &moves.lines())?;
-        }
-        Ok(moves.is_done())
+        moves.borrow_mut().update(progress);
+        draw().map(|()| moves.borrow().is_done())
     };
     let done = tokio::select! {
         done = watch("node", open, take) => done,
+        Err(error) = async { sleep_until(steps_at).await; draw() } => Err(error),
         () = sleep_until(deadline) => {
             let waited = go_duration(flags.wait.timeout.unwrap_or_default());
-            Err(timed_out(moves.timeout_message(&flags.node, &waited)))
+            Err(timed_out(moves.borrow().timeout_message(&flags.node, &waited)))
         }
         _ = tokio::signal::ctrl_c() => {
             print(&format!("Operation continuing in background.\nUse `skep node ps {id}` to check progress.\n"))?;
@@ -153,6 +161,7 @@ async fn wait_for_tasks(daemon: &Daemon, id: &str, flags: &NodeUpdateFlags, dead
         }
     };
     done?;
+    let moves = moves.into_inner();
     if let Some(message) = moves.failure(&flags.node) {
         bail!(message);
     }

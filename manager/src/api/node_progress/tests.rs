@@ -61,7 +61,7 @@ fn drain_does_not_wait_for_tasks_on_a_node_that_is_down() {
 #[test]
 fn node_progress_explains_why_tasks_remain_on_a_drained_node() {
     let (mut world, service, old) = drained();
-    assert_eq!(reasons(&progress_of(&world, 1)), [("web".to_owned(), 1, "waits to be moved")]);
+    assert_eq!(reasons(&progress_of(&world, 1)), [("web".to_owned(), 1, "waits for its turn")]);
     let new = replace(&mut world, service, old[0]);
     assert_eq!(reasons(&progress_of(&world, 1))[0].2, "its replacement waits for a node");
     world.place();
@@ -105,7 +105,7 @@ fn drain_is_complete_only_when_the_replacement_tasks_are_running() {
     )]);
     let progress = node_progress(&world.state, &leader_state, node_id(1));
     assert_eq!((progress.starting, progress.unschedulable, progress.converged), (0, 1, true));
-    assert_eq!(reasons(&progress)[0].2, "moved, and waits for a node: no suitable node");
+    assert_eq!(reasons(&progress)[0].2, "has stopped, and waits for a node: no suitable node");
 }
 
 #[test]
@@ -163,4 +163,20 @@ fn drain_fails_if_no_other_node_gets_the_image_of_a_task_that_stops_first() {
     leader_state.fetches = fetches;
     let progress = node_progress(&world.state, &leader_state, node_id(1));
     assert_eq!((progress.failed, reasons(&progress)[0].2), (1, "stays, because node b is full"));
+}
+
+#[test]
+fn activation_of_a_node_that_is_down_waits_for_the_replica_that_fits_nowhere_else() {
+    let mut world = World::new(2);
+    world.set_node_state(2, NodeState::Down);
+    let mut spec = replicated(2);
+    spec.task.placement.max_replicas_per_node = Some(1);
+    let service = world.create(spec);
+    let first = world.task(service, Slot::Replica(1));
+    world.place();
+    world.report(first, TaskState::Running);
+    let idle = progress_of(&world, 2);
+    assert!(idle.converged && idle.warnings[0].ends_with(" is down"), "{idle:?}");
+    world.task(service, Slot::Replica(2));
+    assert_eq!(reasons(&progress_of(&world, 2))[0].2, "waits until the node is ready");
 }

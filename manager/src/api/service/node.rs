@@ -165,8 +165,9 @@ async fn send_progress(store: StoreView, id: NodeId, out: mpsc::Sender<Result<pb
         let now = {
             let state = store.read();
             let leader_state = store.leader_state();
-            let warnings = leader_state.notes.kills(began, |it| it.node == Some(id));
-            pb::NodeProgress { warnings, ..node_progress(&state, &leader_state, id) }
+            let mut progress = node_progress(&state, &leader_state, id);
+            progress.warnings.extend(leader_state.notes.kills(began, |it| it.node == Some(id)));
+            progress
         };
         let done = now.converged;
         if sent.as_ref() != Some(&now) {

@@ -69,7 +69,7 @@ pub fn awaits_node(state: &State, task: &Task, node: &Node) -> bool {
     };
     let may_take_it = match state.only_node(service, task, view.now) {
         Some(only) => only == node.id,
-        None => node.accepts_tasks(),
+        None => node.accepts_tasks() || !has_room(&view, task),
     };
     may_take_it && view.revision(task).is_some_and(suits) && !state.is_held_by_stack(service)
 }
