@@ -64,6 +64,10 @@ fn secrets_are_readable_in_a_task_on_another_node() {
     wait_for("the program to handle signals", SOON, || run(manager, "logs web.1", &[]).contains("ready").then_some(()));
     assert_eq!(manager.skep_with(&["secret", "update", "key", "-"], b"second").ok(), "key@2\n");
     wait_for("the new version", SOON, || run(manager, "logs web.1", &[]).contains("second\n").then_some(()));
+    manager.skep_with(&["secret", "update", "key", "-"], b"third-hunter3").ok();
+    wait_for("the hidden version", SOON, || {
+        run(manager, "logs web.1", &[]).contains("second\n<hidden>\n").then_some(())
+    });
     run(manager, "service rm web", &[]);
     let tasks = worker.run_dir().join("tasks");
     wait_for("the files to be removed", SOON, || (fs::read_dir(&tasks).unwrap().count() == 0).then_some(()));

@@ -350,8 +350,12 @@ impl Supervisor {
     /// Writes the files that have changed. Returns the ids of the secrets and configs that the
     /// files were built from.
     async fn replace_files(&self, task: TaskId, files: Vec<ReceivedFile>) -> io::Result<Vec<Vec<u8>>> {
+        let mut is_hidden = false;
         for ReceivedFile { position, data, signal, .. } in &files {
             let Some(file) = self.dir(task).open_if_changed(*position as usize, data)? else { continue };
+            if !std::mem::replace(&mut is_hidden, true) {
+                self.hide_secrets(task, &files).await;
+            }
             // Before changing the file, record the signal that must be sent to the program. So the
             // program gets the signal even if the daemon crashes.
             self.edit_metadata(task, |notes| {
@@ -362,6 +366,17 @@ impl Supervisor {
             }
         }
         Ok(files.into_iter().flat_map(|file| file.sources).collect())
+    }
+
+    /// Tells the log of a task about the secrets among these files. They come before the configs.
+    async fn hide_secrets(&self, task: TaskId, files: &[ReceivedFile]) {
+        let id = container_id(self.containers.runtime(), task);
+        let count = self.spec(id.as_str()).log_extras.secret_files.map_or(0, |paths| paths.len());
+        let mut secrets = skep_common::mask::SecretValues::default();
+        files.iter().filter(|file| (file.position as usize) < count).for_each(|file| secrets.add(&file.data));
+        if let Err(error) = self.containers.runtime().hide_in_log(&id, secrets).await {
+            tracing::warn!(task.id = %task, %error, "the log of a task can show the new version of a secret");
+        }
     }
 
     async fn send_signals(&self, task: TaskId) {

@@ -37,6 +37,19 @@ impl Runtime {
         blocking(move || streams::resize(&container, size)).await
     }
 
+    /// Lets the log of a container hide the newest versions of its secrets. Call it before the program can read them.
+    ///
+    /// # Errors
+    /// If the container does not exist or has ended, or if its shim is too old.
+    pub async fn hide_in_log(
+        &self,
+        id: &ContainerId,
+        secrets: skep_common::mask::SecretValues,
+    ) -> Result<(), RuntimeError> {
+        let container = self.registry.get(id)?;
+        blocking(move || streams::hide(&container, &secrets)).await
+    }
+
     /// Starts an exec program in a running container, as `docker exec` does.
     ///
     /// # Errors

@@ -7,6 +7,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::net::RecvFlags;
 use rustix::pipe::{PipeFlags, pipe_with};
+use skep_common::mask::SecretValues;
 use tokio::sync::watch;
 
 use super::RuntimeError;
@@ -88,6 +89,16 @@ pub(crate) fn resize(container: &Container, size: TerminalSize) -> Result<(), Ru
     check(container, ACTION)?;
     let reply = container.request_with(ShimRequest::Resize(size), &[]).map_err(|e| ended_or(container, ACTION, e))?;
     done(container, ACTION, reply).map(drop)
+}
+
+/// Lets the log of a container hide new versions of its secrets.
+pub(crate) fn hide(container: &Container, secrets: &SecretValues) -> Result<(), RuntimeError> {
+    const ACTION: &str = "hide new secrets in the log of";
+    check(container, ACTION)?;
+    let failed = |source| ended_or(container, ACTION, shim_error(container, source));
+    let connection = ShimConnection::connect(&container.dirs.run).map_err(failed)?;
+    connection.send_config(&serde_json::to_vec(secrets).expect("secrets can be written as JSON")).map_err(failed)?;
+    done(container, ACTION, connection.request(ShimRequest::Hide, &[]).map_err(failed)?).map(drop)
 }
 
 /// Starts an exec program in the container. Must be called on a tokio runtime.

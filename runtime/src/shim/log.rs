@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::event::PollFd;
-use skep_common::mask::{MaskedStream, SecretMask};
+use skep_common::mask::{MaskedStream, SecretMask, SecretValues};
 
 use crate::logs::file::LogWriter;
 use crate::logs::forward::LogForwarder;
@@ -18,6 +18,10 @@ pub(super) struct ContainerLog {
     /// One splitter for each output stream.
     splitters: [LineSplitter; 2],
     masks: Option<[MaskedStream; 2]>,
+    /// The secrets at the start.
+    first_secrets: SecretValues,
+    /// The versions that have replaced them last. The program uses them until it has read the next ones.
+    last_secrets: SecretValues,
     files: Option<FileWriter>,
     /// Number of lines that the files have not taken since the last write, and the reason.
     lost: Option<(usize, io::Error)>,
@@ -33,16 +37,38 @@ enum FileWriter {
 impl ContainerLog {
     pub(super) fn open(config: &LogConfig, dir: &Path) -> Self {
         let forwarder = |to| LogForwarder::new(to, std::process::id(), config.buffer_bytes);
-        Self {
+        let mask = config.secrets.as_ref().map(SecretMask::new);
+        let mut log = Self {
             splitters: [Stream::Stdout, Stream::Stderr].map(LineSplitter::new),
-            masks: config.secrets.as_ref().map(SecretMask::new).map(|mask| [mask.clone(), mask].map(MaskedStream::new)),
+            masks: mask.clone().map(|mask| [mask.clone(), mask].map(MaskedStream::new)),
+            first_secrets: config.secrets.clone().unwrap_or_default(),
+            last_secrets: SecretValues::default(),
             files: config.files.map(|limits| match &config.json {
                 Some(json) => FileWriter::Json(JsonWriter::open(json.clone(), limits)),
                 None => FileWriter::Compact(LogWriter::open(dir, limits)),
             }),
             lost: None,
             receiver: config.receiver.clone().map(|to| Box::new(forwarder(to))),
-        }
+        };
+        mask.iter().for_each(|mask| log.warn_of_limit(mask));
+        log
+    }
+
+    /// Also hides new versions of the secrets.
+    pub(super) fn hide(&mut self, secrets: SecretValues) {
+        let mut all = std::mem::replace(&mut self.last_secrets, secrets);
+        all.add_all(&self.first_secrets);
+        all.add_all(&self.last_secrets);
+        let mask = SecretMask::new(&all);
+        self.masks.iter_mut().flatten().for_each(|stream| stream.set_mask(mask.clone()));
+        self.warn_of_limit(&mask);
+    }
+
+    fn warn_of_limit(&mut self, mask: &SecretMask) {
+        let Some(warning) = mask.warning() else { return };
+        let mut records = Vec::new();
+        LineSplitter::new(Stream::Stderr).push(format!("skep: {warning}\n").as_bytes(), now_ns(), &mut records);
+        self.store(&records, &[]);
     }
 
     /// Stores a chunk of output. `stream` is 0 for standard output and 1 for standard error.

@@ -189,6 +189,8 @@ pub enum ShimRequest {
     Attach(StreamSelection),
     /// Set the size of the program's terminal.
     Resize(TerminalSize),
+    /// Hide further secrets in the log. The daemon has already sent them in [`pieces`].
+    Hide,
     /// Start an exec program. The daemon has already sent the program's
     /// [`ExecSpec`](crate::container::ExecSpec) in [`pieces`]. The datagram carries one pipe end
     /// for each selected stream: the read end for standard input, and the write end for an output
@@ -288,6 +290,7 @@ impl ShimRequest {
     pub fn encode(self) -> Vec<u8> {
         match self {
             Self::Start => vec![b'S'],
+            Self::Hide => vec![b'H'],
             Self::Signal(number) => [&b"K"[..], &number.to_le_bytes()].concat(),
             Self::Attach(streams) => vec![b'A', bits(streams, false)],
             Self::Resize(size) => [&b"W"[..], &size.rows.to_le_bytes(), &size.columns.to_le_bytes()].concat(),
@@ -300,6 +303,7 @@ impl ShimRequest {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         match bytes.split_first()? {
             (b'S', []) => Some(Self::Start),
+            (b'H', []) => Some(Self::Hide),
             (b'K', number) => Some(Self::Signal(i32::from_le_bytes(number.try_into().ok()?))),
             (b'A', [bits]) => Some(Self::Attach(selection(*bits))),
             (b'W', [a, b, c, d]) => Some(Self::Resize(TerminalSize {
@@ -420,6 +424,7 @@ mod tests {
         let streams = StreamSelection { stdin: true, stdout: false, stderr: true };
         for request in [
             ShimRequest::Start,
+            ShimRequest::Hide,
             ShimRequest::Signal(15),
             ShimRequest::Attach(streams),
             ShimRequest::Resize(TerminalSize { rows: 24, columns: 300 }),

@@ -29,7 +29,7 @@ pub(super) struct ShimConnections {
 
 struct ControlConnection {
     socket: OwnedFd,
-    /// The part of an exec program's spec that the shim has received so far.
+    /// The part of an exec program's spec, or of new secrets, that the shim has received so far.
     spec: Vec<u8>,
 }
 
@@ -112,6 +112,16 @@ impl Shim {
                 match terminal.and_then(|fd| set_terminal_size(fd.as_fd(), size).map_err(|e| e.to_string())) {
                     Ok(()) => self.reply(index, &ShimReply::Done),
                     Err(reason) => self.reply_error(index, &reason),
+                }
+            }
+            ShimRequest::Hide => {
+                let sent = self.connections.all[index].as_mut().map(|c| std::mem::take(&mut c.spec));
+                match serde_json::from_slice(&sent.unwrap_or_default()) {
+                    Ok(secrets) => {
+                        self.log.hide(secrets);
+                        self.reply(index, &ShimReply::Done);
+                    }
+                    Err(_) => self.reply_error(index, "read the secrets: they are too large"),
                 }
             }
             ShimRequest::Execute { streams, terminal } => {
