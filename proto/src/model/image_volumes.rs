@@ -78,9 +78,9 @@ impl pb::ServiceSpec {
         let starts_first = self.update.as_ref().is_some_and(|update| update.start_first);
         let effect = match (self.has_replicas(), starts_first) {
             (true, true) => "; with start-first, a new task does not get the files of the old one",
-            (true, false) => "; its files stay on their node, and hide those of newer images",
+            (true, false) => "; its files stay on their node",
             (false, true) => "; with start-first, two tasks write it at once, so a database needs stop-first",
-            (false, false) => "; once written, it cannot move, and hides the files of newer images",
+            (false, false) => "; once written, it cannot move",
         };
         let warning = |path: String| {
             let parent = targets.iter().filter(|target| path.starts_with(&format!("{target}/"))).max();
@@ -95,7 +95,10 @@ impl pb::ServiceSpec {
             )
         };
         let is_open = |path: &String| {
-            path != "/" && !targets.contains(path) && !super::settings::ServiceSettings::of(&self.labels).is_cache(path)
+            !self.is_unused_volume(path)
+                && path != "/"
+                && !targets.contains(path)
+                && !super::settings::ServiceSettings::of(&self.labels).is_cache(path)
         };
         paths.filter(is_open).take(WARNINGS_MAX).map(warning).collect()
     }
@@ -107,6 +110,13 @@ impl pb::ServiceSpec {
             task.container.as_ref().map(|it| (image_repository(&it.image).to_owned(), it.mounts.clone()))
         };
         self.task.as_ref().and_then(facts) != facts(before)
+    }
+
+    /// The image of MongoDB always declares this path, but only a config server writes there.
+    fn is_unused_volume(&self, path: &str) -> bool {
+        let mut containers = self.task.iter().flat_map(|task| &task.container);
+        path == "/data/configdb"
+            && containers.all(|it| it.command.iter().chain(&it.args).all(|word| !word.contains("--configsvr")))
     }
 
     fn has_replicas(&self) -> bool {
@@ -182,6 +192,14 @@ mod tests {
         for (mount, count) in table {
             assert_eq!(spec(&[mount]).image_volume_warnings(&["/pg/data/".to_owned()]).len(), count, "{mount:?}");
         }
+    }
+
+    #[test]
+    fn only_a_config_server_of_mongodb_needs_its_second_volume() {
+        let (mut spec, declared) = (spec(&[]), ["/data/configdb".to_owned()]);
+        assert!(spec.image_volume_warnings(&declared).is_empty());
+        spec.task.as_mut().unwrap().container.as_mut().unwrap().args.push("--configsvr".to_owned());
+        assert_eq!(spec.image_volume_warnings(&declared).len(), 1);
     }
 
     #[test]

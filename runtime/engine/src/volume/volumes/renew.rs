@@ -41,7 +41,7 @@ const ASIDE: &str = ".skep-old-";
 const LIST_BYTES_MAX: u64 = 64 << 20;
 
 /// The content of a directory in the list.
-const FOLDER: &str = "folder";
+pub(super) const FOLDER: &str = "folder";
 
 /// The files that were sent last.
 #[derive(Default, Deserialize, Serialize)]
@@ -75,7 +75,7 @@ impl Volumes {
 /// Moves the new and changed files from the directory `copy` to the volume.
 fn merge(copy: &Path, volume: &OwnedFd, seed: &str) -> io::Result<()> {
     let copy = rustix::fs::open(copy, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
-    let (old, new) = (read_list(volume).files, contents(&copy)?);
+    let (old, new) = (read_list(volume).files, describe_all(&copy, content)?);
     let files: BTreeMap<String, String> =
         new.iter().map(|(path, content)| (path.to_string_lossy().into_owned(), content.clone())).collect();
     syncfs(&copy)?;
@@ -117,7 +117,7 @@ fn open_directory(top: &OwnedFd, path: &Path) -> rustix::io::Result<OwnedFd> {
 }
 
 /// Returns the directory of a path, and its name there.
-fn open_parent<'p>(top: &OwnedFd, path: &'p Path) -> rustix::io::Result<(OwnedFd, &'p OsStr)> {
+pub(super) fn open_parent<'p>(top: &OwnedFd, path: &'p Path) -> rustix::io::Result<(OwnedFd, &'p OsStr)> {
     let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
     Ok((open_directory(top, parent)?, name))
 }
@@ -151,8 +151,11 @@ fn content(top: &OwnedFd, path: &Path) -> io::Result<String> {
     Ok(if is_program { digits + " program" } else { digits })
 }
 
-/// Returns the content of each path below a directory. A folder comes before the paths in it.
-fn contents(top: &OwnedFd) -> io::Result<BTreeMap<PathBuf, String>> {
+/// Returns the description of each path below a directory. A folder comes before the paths in it.
+pub(super) fn describe_all(
+    top: &OwnedFd,
+    content: fn(&OwnedFd, &Path) -> io::Result<String>,
+) -> io::Result<BTreeMap<PathBuf, String>> {
     let (mut all, mut open) = (BTreeMap::new(), vec![PathBuf::new()]);
     while let Some(folder) = open.pop() {
         for entry in Dir::new(open_directory(top, &folder)?)? {
@@ -172,7 +175,7 @@ fn contents(top: &OwnedFd) -> io::Result<BTreeMap<PathBuf, String>> {
 }
 
 /// Removes a path with this content. A folder stays if it has other files.
-fn remove(top: &OwnedFd, path: &Path, content: &str) -> io::Result<()> {
+pub(super) fn remove(top: &OwnedFd, path: &Path, content: &str) -> io::Result<()> {
     let (dir, name) = open_parent(top, path)?;
     match unlinkat(dir, name, if content == FOLDER { AtFlags::REMOVEDIR } else { AtFlags::empty() }) {
         Err(Errno::NOTEMPTY) => Ok(()),
@@ -192,7 +195,7 @@ fn put_aside(volume: &OwnedFd, path: &Path, is_listed: bool) -> io::Result<()> {
 }
 
 /// Moves a path to the volume, unless it has moved with its folder, or the volume has something there.
-fn add(copy: &OwnedFd, volume: &OwnedFd, path: &Path) -> io::Result<()> {
+pub(super) fn add(copy: &OwnedFd, volume: &OwnedFd, path: &Path) -> io::Result<()> {
     let moved = open_parent(copy, path)
         .and_then(|(from, name)| renameat_with(from, name, open_parent(volume, path)?.0, name, RenameFlags::NOREPLACE));
     match moved {
@@ -220,7 +223,7 @@ mod tests {
     }
 
     fn read(top: &Path) -> String {
-        let paths = contents(&File::open(top).unwrap().into()).unwrap().into_keys();
+        let paths = describe_all(&File::open(top).unwrap().into(), content).unwrap().into_keys();
         let show =
             |path: PathBuf| format!("{}={}", path.display(), fs::read_to_string(top.join(&path)).unwrap_or_default());
         paths.map(show).collect::<Vec<_>>().join(" ")

@@ -1,0 +1,226 @@
+//! Lets the files that an image has given to an anonymous volume follow a newer image.
+//!
+//! A list beside the volume has the size and the time of each such file. They are replaced only while no task has changed
+//! or removed one of them. Other files stay. Before the first replacement, the list gets the files of both images, so the
+//! next call completes an interrupted one.
+//!
+//! The owner is no part of a file's description, because many programs change the owners of their files at each start.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, FileType, renameat, statat, syncfs};
+use serde::{Deserialize, Serialize};
+use skep_common::disk::{if_exists, replace};
+use skep_runtime::disk::remove_tree;
+use skep_runtime::files::copy_from_image;
+
+use super::Volumes;
+use super::fill::{DISCARDED, fill_error};
+use super::renew::{FOLDER, add, describe_all, open_parent, remove};
+use crate::random::random_id;
+use crate::volume::VolumeError;
+use crate::volume::directories::file_error;
+
+const LIST_NAME: &str = "image-files.json";
+
+/// The directory of an image at which a volume is mounted.
+#[derive(Clone, Copy, Debug)]
+pub struct ImageDirectory<'a> {
+    /// The id of the image.
+    pub image: &'a str,
+    /// Its layer directories, lowest first.
+    pub layers: &'a [PathBuf],
+    /// The path in the image.
+    pub path: &'a str,
+}
+
+/// The files of a volume in relation to an image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ImageFiles {
+    /// The volume has the files of this image.
+    Current,
+    /// The volume keeps older files, because a task has changed one, or because their origin is unknown.
+    Kept,
+}
+
+/// The description of each path. A name that is not UTF-8 matches no file, so its volume counts as changed.
+type FileStamps = BTreeMap<String, String>;
+
+#[derive(Deserialize, Serialize)]
+struct ImageFileList {
+    /// The id of the image. `None` during a replacement.
+    image: Option<String>,
+    /// The files of that image. During a replacement, also those of the next ones.
+    versions: Vec<FileStamps>,
+}
+
+impl ImageFileList {
+    fn owns(&self, volume: &OwnedFd, path: &str) -> bool {
+        stamp(volume, Path::new(path)).is_ok_and(|found| self.versions.iter().any(|it| it.get(path) == Some(&found)))
+    }
+
+    fn paths(&self) -> impl DoubleEndedIterator<Item = &String> {
+        self.versions.iter().flat_map(FileStamps::keys)
+    }
+
+    fn store(&self, file: &Path) -> io::Result<()> {
+        replace(file, &serde_json::to_vec(self)?, 0o600, true)
+    }
+}
+
+impl Volumes {
+    /// Gives a kept volume the files of an image, before a program of this image starts on it.
+    ///
+    /// # Errors
+    /// If a file cannot be read, copied or replaced.
+    pub fn follow_image(&self, name: &str, source: ImageDirectory<'_>) -> Result<ImageFiles, VolumeError> {
+        let (_lock, data) = (self.lock(name), self.inner.dir.data(name));
+        let file = self.inner.dir.volume(name).join(LIST_NAME);
+        let volume = OwnedFd::from(File::open(&data).map_err(file_error("open", &data))?);
+        let stored = if_exists(fs::read(&file)).map_err(file_error("read", &file))?;
+        let Some(mut list) = stored.and_then(|bytes| serde_json::from_slice::<ImageFileList>(&bytes).ok()) else {
+            if self.has_kept_data(name) {
+                return Ok(ImageFiles::Kept);
+            }
+            let versions = vec![stamps(&volume).map_err(file_error("list", &data))?];
+            let list = ImageFileList { image: Some(source.image.to_owned()), versions };
+            return list.store(&file).map(|()| ImageFiles::Current).map_err(file_error("write", &file));
+        };
+        match &list.image {
+            Some(image) if image == source.image => return Ok(ImageFiles::Current),
+            Some(_) if !list.paths().all(|path| list.owns(&volume, path)) => return Ok(ImageFiles::Kept),
+            _ => {}
+        }
+        // After a crash, the next mount removes a directory with this name.
+        let copy = self.staging(name, &data)?.join(format!("{DISCARDED}-{}", random_id()));
+        fs::create_dir(&copy).map_err(file_error("create", &copy))?;
+        let replaced = copy_from_image(source.layers, source.path, &copy).map_err(fill_error(name)).and_then(|_| {
+            let stored = exchange(&mut list, &file, &copy, &volume).and_then(|files| {
+                ImageFileList { image: Some(source.image.to_owned()), versions: vec![files] }.store(&file)
+            });
+            stored.map_err(file_error("renew the files in", &data))
+        });
+        drop(remove_tree(&copy));
+        replaced.map(|()| ImageFiles::Current)
+    }
+}
+
+/// Replaces the listed files by those in the directory `copy`. Returns the new ones that the volume has got.
+fn exchange(list: &mut ImageFileList, file: &Path, copy: &Path, volume: &OwnedFd) -> io::Result<FileStamps> {
+    let copy = OwnedFd::from(File::open(copy)?);
+    let mut new = stamps(&copy)?;
+    if list.paths().next().is_none() && new.is_empty() {
+        return Ok(new);
+    }
+    syncfs(&copy)?;
+    list.image = None;
+    list.versions.push(new.clone());
+    list.store(file)?;
+    for path in list.paths().rev().filter(|path| list.owns(volume, path)) {
+        let found = stamp(volume, Path::new(path))?;
+        if new.get(path).is_none_or(|next| (next == FOLDER) != (found == FOLDER)) {
+            remove(volume, Path::new(path), &found)?;
+        }
+    }
+    for (path, next) in &new {
+        // A file that has moved with its folder is no longer in the copy.
+        if next != FOLDER && list.owns(volume, path) && stamp(&copy, Path::new(path)).is_ok() {
+            let (from, name) = open_parent(&copy, Path::new(path))?;
+            if stamp(volume, Path::new(path))? != FOLDER {
+                renameat(from, name, open_parent(volume, Path::new(path))?.0, name)?;
+            }
+        } else {
+            add(&copy, volume, Path::new(path))?;
+        }
+    }
+    syncfs(volume)?;
+    new.retain(|path, next| stamp(volume, Path::new(path)).is_ok_and(|found| found == *next));
+    Ok(new)
+}
+
+fn stamp(top: &OwnedFd, path: &Path) -> io::Result<String> {
+    let (dir, name) = open_parent(top, path)?;
+    let found = statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    Ok(match FileType::from_raw_mode(found.st_mode) {
+        FileType::Directory => FOLDER.to_owned(),
+        _ => format!("{} {}.{}", found.st_size, found.st_mtime, found.st_mtime_nsec),
+    })
+}
+
+fn stamps(top: &OwnedFd) -> io::Result<FileStamps> {
+    Ok(describe_all(top, stamp)?
+        .into_iter()
+        .map(|(path, stamp)| (path.to_string_lossy().into_owned(), stamp))
+        .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::event::Events;
+    use crate::volume::NewVolume;
+
+    type Files = &'static [(&'static str, &'static str)];
+
+    const FIRST: Files = &[("dep/index", "v1"), ("gone/index", "v1"), ("shape", "a file")];
+    const SECOND: Files = &[("dep/index", "v2"), ("fresh/index", "v2"), ("notes", "v2"), ("shape/inner", "v2")];
+
+    fn write(root: &Path, files: Files) {
+        for (path, text) in files {
+            fs::create_dir_all(root.join(path).parent().unwrap()).unwrap();
+            fs::write(root.join(path), text).unwrap();
+        }
+    }
+
+    /// Returns the files of a volume after a task of the first image has worked, and these images have followed.
+    fn after(work: fn(&Path), releases: &[&str]) -> (ImageFiles, String) {
+        let home = tempfile::tempdir().unwrap();
+        let volumes = Volumes::open(home.path(), Events::default()).unwrap();
+        let data = volumes.create(NewVolume { name: "kept".to_owned(), ..NewVolume::default() }).unwrap().path;
+        let layers = |image: &str| [home.path().join(image)];
+        [("one", FIRST), ("two", SECOND)].iter().for_each(|(image, files)| write(&layers(image)[0].join("app"), files));
+        volumes.fill("kept", &layers("one"), "/app").unwrap();
+        volumes.keep("kept", BTreeMap::new(), true).unwrap();
+        let follow = |image| {
+            volumes.follow_image("kept", ImageDirectory { image, layers: &layers(image), path: "/app" }).unwrap()
+        };
+        follow("one");
+        work(&data);
+        let results = Vec::from_iter(releases.iter().map(|image| follow(image)));
+        let all = stamps(&File::open(&data).unwrap().into()).unwrap();
+        let line = |path: &String| Some(format!("{path}={}", fs::read_to_string(data.join(path)).ok()?));
+        (*results.last().unwrap(), Vec::from_iter(all.keys().filter_map(line)).join(" "))
+    }
+
+    #[test]
+    fn files_of_the_image_follow_it_and_added_ones_stay() {
+        let work = |data: &Path| write(data, &[("gone/.cache", "own"), ("notes", "own")]);
+        let second = "dep/index=v2 fresh/index=v2 gone/.cache=own notes=own shape/inner=v2";
+        assert_eq!(after(work, &["two"]), (ImageFiles::Current, second.to_owned()));
+        let first = "dep/index=v1 gone/.cache=own gone/index=v1 notes=own shape=a file";
+        assert_eq!(after(work, &["two", "one"]), (ImageFiles::Current, first.to_owned()));
+    }
+
+    #[test]
+    fn one_changed_or_removed_file_keeps_all() {
+        let changed = after(|data| write(data, &[("dep/index", "own")]), &["two"]);
+        assert_eq!(changed, (ImageFiles::Kept, "dep/index=own gone/index=v1 shape=a file".to_owned()));
+        let removed = after(|data| fs::remove_file(data.join("shape")).unwrap(), &["two"]);
+        assert_eq!(removed, (ImageFiles::Kept, "dep/index=v1 gone/index=v1".to_owned()));
+    }
+
+    #[test]
+    fn interrupted_replacement_is_completed() {
+        let interrupt = |data: &Path| {
+            let file = data.with_file_name(LIST_NAME);
+            let list: ImageFileList = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+            ImageFileList { image: None, ..list }.store(&file).unwrap();
+            fs::remove_file(data.join("shape")).unwrap();
+        };
+        assert_eq!(after(interrupt, &["two"]).1, "dep/index=v2 fresh/index=v2 notes=v2 shape/inner=v2");
+    }
+}
