@@ -1,6 +1,6 @@
 //! Errors and notices about Compose files, each with its file and line.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -68,11 +68,21 @@ pub struct Remarks {
     pub missing: Vec<Remark>,
     /// Whether `missing` contains a required variable (`${NAME:?error}`).
     pub lacks_variable: bool,
-    /// The paths of the env files and of the files of secrets that were read.
-    pub private_files: BTreeSet<String>,
+    /// The paths of the files of secrets that were read.
+    pub secret_files: BTreeSet<String>,
+    /// The paths of the env files that were read. A `.env` that no user has named has its variables here.
+    pub env_files: BTreeMap<String, BTreeSet<String>>,
+    /// The variables that the project has asked for.
+    pub(crate) used_variables: BTreeSet<String>,
 }
 
 impl Remarks {
+    /// Returns the env files that are meant for the deploy. Other programs read a `.env` with further variables.
+    pub fn used_env_files(&self) -> impl Iterator<Item = &String> {
+        let is_used = |name: &String| name.starts_with("COMPOSE_") || self.used_variables.contains(name);
+        self.env_files.iter().filter(move |(_, names)| names.iter().all(is_used)).map(|(path, _)| path)
+    }
+
     pub(crate) fn notice(&mut self, place: &Place, message: impl Into<String>) {
         self.notices.push(Remark { place: place.clone(), message: message.into() });
     }

@@ -10,7 +10,8 @@ use crate::remark::Result;
 const RESOLVED: &str = "each node pulls the image that --resolve-image has chosen";
 
 /// Keys that have no effect, each with an explanation for the user.
-const WITHOUT_EFFECT: [(&str, &str); 7] = [
+const WITHOUT_EFFECT: [(&str, &str); 8] = [
+    ("umask", "tasks start with 0022; call umask in the command or the entrypoint"),
     ("annotations", "Skep's runtime reads no annotations; use \"labels\""),
     ("pull_refresh_after", RESOLVED),
     ("mac_address", "each task gets its own address"),

@@ -43,7 +43,8 @@ impl Converter<'_> {
             let fields = field.fields()?;
             let mut attachment =
                 pb::NetworkAttachment { network: self.use_object("networks", key, field)?, ..Default::default() };
-            for alias in names.iter().cloned().chain(fields.get("aliases").texts()?) {
+            let has_name = fields.get("use_service_name_alias").optional_flag()?.unwrap_or(true);
+            for alias in names.iter().skip(usize::from(!has_name)).cloned().chain(fields.get("aliases").texts()?) {
                 add_alias(&mut attachment, alias);
             }
             if is_node_network(&attachment.network) {

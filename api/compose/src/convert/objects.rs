@@ -52,7 +52,8 @@ impl Converter<'_> {
                 let spec = self.object(section, field)?;
                 self.budget.spend(spec.encoded_len(), field.place)?;
                 let remarks = std::mem::replace(&mut self.remarks, outer);
-                self.remarks.private_files.extend(remarks.private_files.iter().cloned());
+                self.remarks.secret_files.extend(remarks.secret_files.iter().cloned());
+                self.remarks.used_variables.extend(remarks.used_variables.iter().cloned());
                 let declaration = Declaration { spec, place: field.place.clone(), remarks, is_used: false };
                 self.declared.objects.insert((section.to_owned(), key.to_owned()), declaration);
             }
@@ -258,7 +259,9 @@ impl Converter<'_> {
         };
         let text = source.text()?;
         if (section, source.key) == ("secrets", "file") {
-            self.remarks.private_files.insert(text.clone());
+            self.remarks.secret_files.insert(text.clone());
+        } else if source.key == "environment" {
+            self.remarks.used_variables.insert(text.clone());
         }
         let data = match source.key {
             "file" => self.file(&text, source),

@@ -123,6 +123,11 @@ fn step(item: Field<'_>) -> Result<(pb::PreStartStep, bool)> {
     let fields = item.fields()?;
     let (image, mut hook) = (fields.get("image").text()?, hook(&fields)?);
     let is_per_replica = fields.get("per_replica").flag()?;
+    if let Some(own) =
+        ["volumes", "secrets", "configs", "networks"].into_iter().map(|key| fields.get(key)).find(|it| it.is_set())
+    {
+        return Err(own.error("is not possible in a step, which shares those of its service; move it to the service"));
+    }
     fields.finish()?;
     if image.is_empty() && hook.command.is_empty() {
         return Err(item.error("needs \"command\" or \"image\" in each step"));

@@ -7,9 +7,11 @@ use serde_yaml::{Mapping, Value};
 use skep_common::disk::if_exists;
 use skep_proto::pb;
 
+use super::interpolate::{Interpolator, Variables};
 use super::path::absolute;
 use super::project::Loader;
-use crate::remark::Result;
+use crate::remark::{Place, Remarks, Result};
+use crate::yaml::MemoryBudget;
 
 /// The name of the generated file in messages.
 const GENERATED: &str = "the Compose file for --http";
@@ -22,9 +24,15 @@ const WEB: &str = "web";
 const RELEASE: &str = "release";
 
 /// Returns the first TCP port that the last stage of a Dockerfile exposes, or else one of its earlier stages.
-fn exposed_port(dockerfile: &str) -> Option<u32> {
-    let (mut stages, mut stage, mut values) = (BTreeMap::new(), String::new(), BTreeMap::new());
-    for line in dockerfile.to_ascii_lowercase().lines() {
+fn exposed_port(dockerfile: &str, place: &Place) -> Option<u32> {
+    let (mut stages, mut stage, mut values) = (BTreeMap::new(), String::new(), Variables::new());
+    let expand = |word: &str, values: &Variables| {
+        let (remarks, budget) = (&mut Remarks::default(), &mut MemoryBudget::until(None));
+        let mut interpolator = Interpolator { variables: &[values], remarks, budget, private_name: None };
+        interpolator.text(word.trim_matches(['"', '\'']), place).unwrap_or_default()
+    };
+    let lines = dockerfile.lines().map(str::trim).filter(|line| !line.starts_with('#'));
+    for line in Vec::from_iter(lines).join("\n").replace("\\\n", " ").to_ascii_lowercase().lines() {
         match Vec::from_iter(line.split_whitespace().filter(|word| !word.starts_with("--"))).as_slice() {
             ["from", base, rest @ ..] => {
                 let inherited = stages.get(*base).copied().flatten();
@@ -32,18 +40,15 @@ fn exposed_port(dockerfile: &str) -> Option<u32> {
                 stages.insert(stage.clone(), inherited);
             }
             ["arg" | "env", name, value] if !name.contains('=') => {
-                _ = values.insert(name.to_string(), value.to_string())
+                values.insert(name.to_string(), expand(value, &values));
             }
             ["arg" | "env", pairs @ ..] => {
-                values.extend(
-                    pairs.iter().filter_map(|it| it.split_once('=')).map(|(name, value)| (name.into(), value.into())),
-                );
+                for (name, value) in pairs.iter().filter_map(|it| it.split_once('=')) {
+                    values.insert(name.to_owned(), expand(value, &values));
+                }
             }
             ["expose", ports @ ..] => {
-                let number = |word: &&str| {
-                    let word = word.trim_end_matches("/tcp").trim_matches(['$', '{', '}', '"']);
-                    values.get(word).map_or(word, String::as_str).trim_matches('"').parse::<u16>().ok()
-                };
+                let number = |word: &&str| expand(word, &values).trim_end_matches("/tcp").parse::<u16>().ok();
                 let own: &mut Option<u16> = stages.entry(stage.clone()).or_default();
                 *own = own.or(ports.iter().find_map(number));
             }
@@ -85,7 +90,8 @@ impl Loader<'_> {
     /// Generates the Compose file of the working directory, and returns its path. `missing` is the path of the usual one.
     pub(super) fn file_for_dockerfile(&mut self, missing: &str) -> Result<String> {
         let (options, missing) = (self.options, self.place(missing));
-        let Some(dockerfile) = self.optional_text("Dockerfile")? else {
+        let mut texts = ["Dockerfile", "dockerfile", "Containerfile"].into_iter().map(|name| self.optional_text(name));
+        let Some(dockerfile) = texts.find_map(Result::transpose).transpose()? else {
             let advice = "add a Dockerfile that builds and starts the program, or name a file with -c FILE";
             return Err(missing.error(format!("this folder has no such file, and no Dockerfile; {advice}")));
         };
@@ -98,7 +104,7 @@ impl Loader<'_> {
         let written =
             address.rsplit_once(':').and_then(|(_, rest)| format!("host:{}", rest.split(',').next()?).parse().ok());
         let written = written.map(|route: pb::HttpRoute| route.port);
-        let port = written.or_else(|| exposed_port(&dockerfile)).unwrap_or(PORT_DEFAULT).to_string();
+        let port = written.or_else(|| exposed_port(&dockerfile, &missing)).unwrap_or(PORT_DEFAULT).to_string();
         let env_file: Value = match options.env_files.as_slice() {
             [] => vec![mapping([("path", ".env".into()), ("required", false.into())])].into(),
             paths => Vec::from_iter(paths.iter().map(|path| path.replace('$', "$$"))).into(),

@@ -8,7 +8,7 @@ use super::interpolate::Variables;
 use super::project::Loader;
 use crate::field::Field;
 use crate::remark::Result;
-use crate::yaml::{Map, MemoryBudget, Value, YamlNode};
+use crate::yaml::{Map, Value, YamlNode};
 
 impl Loader<'_> {
     /// Removes the services whose profiles are not active, and returns them.
@@ -18,6 +18,10 @@ impl Loader<'_> {
             active
                 .extend(variables.get("COMPOSE_PROFILES").into_iter().flat_map(|list| list.split(',')).map(str::trim));
         }
+        // A service with the empty profile runs unless the user chooses one.
+        if active.is_empty() {
+            active.insert("");
+        }
         let place = document.place.clone();
         let Some(services) = document.get_mut("services").and_then(YamlNode::map_mut) else { return Ok(Map::new()) };
         let (mut inactive, mut unknown) = (Vec::new(), active.clone());
@@ -26,7 +30,8 @@ impl Loader<'_> {
             let profiles = Field::new("profiles", &node).texts()?;
             unknown.retain(|wanted| !profiles.iter().any(|profile| profile == wanted));
             let is_active = active.contains("*") || profiles.iter().any(|profile| active.contains(profile.as_str()));
-            if let Some(first) = profiles.first().filter(|_| !is_active) {
+            if let Some(first) = profiles.iter().min_by_key(|it| it.is_empty()).filter(|_| !is_active) {
+                let first = skep_common::terminal::quote(first);
                 self.remarks.notice(&node.place, format!("the service {name} is left out; --profile {first} adds it"));
                 inactive.push(name.clone());
             }
@@ -50,11 +55,11 @@ impl Loader<'_> {
             let own: Variables = own.filter_map(|(name, node)| Some((name.clone(), node.text()?.to_owned()))).collect();
             self.merge_files(service, ("env_file", "environment"), &[variables, &own])?;
             self.merge_files(service, ("label_file", "labels"), &[variables])?;
-            inherit_variables(service.get_mut("environment"), variables, &mut self.budget)?;
-            inherit_variables(service.get_mut("build").and_then(|it| it.get_mut("args")), variables, &mut self.budget)?;
+            self.inherit_variables(service.get_mut("environment"), variables)?;
+            self.inherit_variables(service.get_mut("build").and_then(|it| it.get_mut("args")), variables)?;
             for key in ["pre_start", "post_start", "pre_stop"] {
                 for hook in service.get_mut(key).map(YamlNode::children_mut).unwrap_or_default() {
-                    inherit_variables(hook.get_mut("environment"), variables, &mut self.budget)?;
+                    self.inherit_variables(hook.get_mut("environment"), variables)?;
                 }
             }
         }
@@ -69,12 +74,18 @@ impl Loader<'_> {
         (files_key, key): (&str, &str),
         outer: &[&Variables],
     ) -> Result<()> {
-        let Some(files) = service.remove(files_key) else { return Ok(()) };
+        let Some(mut files) = service.remove(files_key) else { return Ok(()) };
         let (mut found, missing_before) = (Variables::new(), self.remarks.missing.len());
+        let mut seen = BTreeSet::new();
+        // As in Compose, a repeated file keeps its first place.
+        let is_new = |file: &YamlNode| file.text_of("path").is_empty() || seen.insert(file.text_of("path").to_owned());
+        if let Value::List(items) = &mut files.value {
+            items.retain(is_new);
+        }
         for file in Field::new(files_key, &files).items()? {
             let path = self.read_variables(file, outer, &mut found)?;
             if files_key == "env_file" {
-                self.remarks.private_files.insert(path);
+                self.remarks.env_files.insert(path, BTreeSet::new());
             }
         }
         let mut all: Map =
@@ -112,18 +123,19 @@ impl Loader<'_> {
         }
         Ok(path)
     }
-}
 
-/// Completes an `environment`, or the `args` of a build. If a variable has no value, its value is
-/// copied from `variables`. If `variables` has no value either, the variable is removed.
-fn inherit_variables(values: Option<&mut YamlNode>, variables: &Variables, budget: &mut MemoryBudget) -> Result<()> {
-    let Some(environment) = values.and_then(YamlNode::map_mut) else { return Ok(()) };
-    for (name, node) in environment.iter_mut() {
-        if let (Value::Null, Some(value)) = (&node.value, variables.get(name)) {
-            budget.spend(value.len(), &node.place)?;
-            *node = YamlNode::from_text(&node.place, value);
+    /// Completes an `environment`, or the `args` of a build. If a variable has no value, its value is
+    /// copied from `variables`. If `variables` has no value either, the variable is removed.
+    fn inherit_variables(&mut self, values: Option<&mut YamlNode>, variables: &Variables) -> Result<()> {
+        let Some(environment) = values.and_then(YamlNode::map_mut) else { return Ok(()) };
+        for (name, node) in environment.iter_mut() {
+            if let (Value::Null, Some(value)) = (&node.value, variables.get(name)) {
+                self.budget.spend(value.len(), &node.place)?;
+                self.remarks.used_variables.insert(name.clone());
+                *node = YamlNode::from_text(&node.place, value);
+            }
         }
+        environment.retain(|_, node| !matches!(node.value, Value::Null));
+        Ok(())
     }
-    environment.retain(|_, node| !matches!(node.value, Value::Null));
-    Ok(())
 }

@@ -83,7 +83,8 @@ impl Interpolator<'_> {
         }
     }
 
-    fn value(&self, name: &str) -> Option<String> {
+    fn value(&mut self, name: &str) -> Option<String> {
+        self.remarks.used_variables.insert(name.to_owned());
         self.variables.iter().find_map(|variables| variables.get(name)).cloned()
     }
 

@@ -73,7 +73,9 @@ fn identity(item: &YamlNode, key: &str) -> Option<String> {
         (None, "secrets") => Some(target.strip_prefix("/run/secrets/").unwrap_or(target).to_owned()),
         (None, "configs") => Some(target.trim_start_matches('/').to_owned()),
         (None, "ports") => {
-            Some([or("host_ip", "0.0.0.0"), or("published", ""), or("target", ""), or("protocol", "tcp")].join(" "))
+            // A published number can have only one target, so the later file decides.
+            let target = if item.text_of("published").is_empty() { item.text_of("target") } else { "" };
+            Some([or("host_ip", "0.0.0.0"), or("published", ""), target, or("protocol", "tcp")].join(" "))
         }
         (None, _) => None,
     }

@@ -19,6 +19,7 @@ mod expand;
 mod finish;
 mod include;
 mod interpolate;
+mod jobs;
 mod merge;
 mod name;
 mod path;

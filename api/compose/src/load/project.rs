@@ -229,7 +229,6 @@ impl<'a> Loader<'a> {
         let (mut found, default) = (Variables::new(), [absolute(folder, ".env")]);
         for path in if env_files.is_empty() { &default } else { env_files } {
             let place = self.place(path);
-            self.remarks.private_files.insert(path.clone());
             match self.lossy_text(path)? {
                 Ok(text) => EnvFileReader {
                     outer: &[outer],
@@ -239,13 +238,15 @@ impl<'a> Loader<'a> {
                 }
                 .read(&text, &place, &mut found)?,
                 Err(error) if !env_files.is_empty() => {
-                    self.remarks.miss(&place, format!("the file cannot be read: {error}"))
+                    return Err(place.error(format!("the file cannot be read: {error}")));
                 }
                 // `.env` is optional. It can also be a folder, because Python's virtual
                 // environments often have this name.
                 Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::IsADirectory) => {}
                 Err(error) => return Err(place.error(error.to_string())),
             }
+            let names = if env_files.is_empty() { found.keys().cloned().collect() } else { Default::default() };
+            self.remarks.env_files.insert(path.clone(), names);
         }
         let bytes = outer.iter().map(|(name, value)| ENTRY_BYTES + name.len() + value.len()).sum();
         self.budget.spend(bytes, &self.place(&default[0]))?;
@@ -308,6 +309,7 @@ impl<'a> Loader<'a> {
                 }
                 .tree(document)?;
             }
+            super::jobs::to_services(document)?;
             self.budget.spend(Expander::added_bytes(document), &place)?;
             Expander { folder, home: variables.get("HOME").map(String::as_str), keeps_variables }.document(document)?;
         }

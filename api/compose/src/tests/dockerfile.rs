@@ -15,6 +15,9 @@ fn port_comes_from_the_route_or_the_last_stage() {
         ("FROM a AS dev\nEXPOSE 3000\nFROM nginx", "a.test", 80),
         ("FROM a AS base\nexpose 3000\nFROM --platform=x base", "a.test", 3000),
         ("FROM a\nENV A=1 PORT=4000\nEXPOSE ${PORT}", "a.test", 4000),
+        ("FROM a\nARG PORT=3000\nENV PORT=$PORT\nEXPOSE $PORT", "a.test", 3000),
+        ("FROM a\nEXPOSE ${PORT:-3000}/tcp", "a.test", 3000),
+        ("FROM a\r\nENV A=1 \\\r\n  # note\r\n  PORT=\"3000\"\r\nEXPOSE $PORT", "a.test", 3000),
     ] {
         let files = [("Dockerfile", dockerfile)];
         let stack = generated(&files, Some(http)).unwrap().stack_with_builds(&Files(&files)).unwrap();

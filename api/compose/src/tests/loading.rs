@@ -311,3 +311,60 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn empty_profile_is_active_unless_another_is_chosen() {
+    let files = [("compose.yaml", "services: {web: {image: a}, db: {image: a, profiles: ['', local]}}")];
+    let count = |profiles: &[&str]| {
+        let options = LoadOptions { profiles: profiles.iter().map(|it| (*it).to_owned()).collect(), ..options(&files) };
+        load(&options, &Files(&files)).unwrap().stack(&Files(&files)).unwrap().spec.services.len()
+    };
+    assert_eq!([count(&[]), count(&["local"]), count(&["other"])], [2, 2, 1]);
+}
+
+#[test]
+fn later_file_retargets_a_port_and_repeated_env_file_keeps_its_place() {
+    let (first, second) = (web("ports: ['80:80']\nenv_file: [a, b, a]"), "services: {web: {ports: ['80:8080']}}");
+    let stack = try_stack(&[("compose.yaml", &first), ("compose.2.yaml", second), ("a", "V=a"), ("b", "V=b")]).unwrap();
+    assert_eq!(Vec::from_iter(stack.service("web").ports.iter().map(|it| it.target)), [8080]);
+    assert_eq!(stack.container("web").env, ["V=b"]);
+}
+
+#[test]
+fn env_file_of_the_command_must_be_readable() {
+    let files = [("compose.yaml", "services: {web: {image: a}}")];
+    let error = load(&LoadOptions { env_files: vec!["prod.env".to_owned()], ..options(&files) }, &Files(&files));
+    assert!(error.unwrap_err().to_string().contains("prod.env"));
+}
+
+#[test]
+fn default_env_file_is_for_the_deploy_if_that_uses_all_its_values() {
+    let env = "COMPOSE_PROFILES=\nHOST=db\nURL=pg://${HOST}\nKEY=1\n";
+    for (keys, expected) in [
+        ("env_file: .env", true),
+        ("environment: ['A=${URL}', KEY]", true),
+        ("environment: ['A=${URL}']", false),
+        ("init: true", false),
+    ] {
+        let stack = try_stack(&[("compose.yaml", &web(keys)), (".env", env)]).unwrap();
+        assert_eq!(stack.remarks.used_env_files().any(|path| path == "/app/.env"), expected, "{keys}");
+    }
+}
+
+#[test]
+fn top_level_job_becomes_a_scheduled_service() {
+    let job = |triggers: &str| format!("jobs: {{report: {{image: a, volumes: ['/tmp:/x'], triggers: {triggers}}}}}");
+    let stack = stack(&job("{schedule: [{cron: '0 3 * * *', timezone: Asia/Tokyo, missed_fires: skip}]}"));
+    let schedule = stack.service("report").job.clone().unwrap().schedule.unwrap();
+    assert_eq!((&*schedule.cron, &*schedule.timezone_rule, schedule.skip_missed), ("0 3 * * *", "JST-9", true));
+    let refusal = try_stack(&[("compose.yaml", &job("{manual: true}"))]).unwrap_err().to_string();
+    assert!(refusal.contains("skep service run"), "{refusal}");
+}
+
+#[test]
+fn newer_keys_are_read_and_a_leading_colon_gets_its_cure() {
+    let stack = stack(&web("umask: 0077\nnetworks: {default: {use_service_name_alias: false, aliases: [site]}}"));
+    assert_eq!((&stack.task("web").networks[0].aliases[..], stack.notices().len()), (&["site".to_owned()][..], 1));
+    let refusal = try_stack(&[("compose.yaml", &web("command: [httpd, -p, :8000]"))]).unwrap_err().to_string();
+    assert!(refusal.contains("put quotes around a value that begins with a colon"), "{refusal}");
+}
