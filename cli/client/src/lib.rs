@@ -41,6 +41,7 @@ pub(crate) mod docker;
 pub(crate) mod error;
 pub(crate) mod flags;
 pub(crate) mod format;
+mod git;
 mod help;
 mod history;
 pub(crate) mod host;

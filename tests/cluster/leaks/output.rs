@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::process::CommandExt;
+use std::process::Command;
 
 use super::{QUICK, shell, skep, stack};
 use crate::dashboard::browser::ProcessGroup;
@@ -93,7 +94,7 @@ fn env_and_secret_files_travel_only_if_they_are_named() {
     let swarm =
         project(&[("Dockerfile", "FROM box\nCOPY . /app"), ("Named", "FROM box\nCOPY . /app\nCOPY .env* /app/")]);
     let node = &swarm.machines[0];
-    let keys = format!("command: [sleep, 1d], secrets: [key], {QUICK}");
+    let keys = format!("command: [sleep, 1d], secrets: [key], env_file: .env, {QUICK}");
     let file = format!(
         "secrets: {{key: {{file: key.txt}}}}\nservices:\n  all: {{build: ., {keys}}}\n  \
          named: {{build: {{context: ., dockerfile: Named}}, {keys}}}\n  sent: {{image: box, volumes: ['.:/app:ro'], {keys}}}\n"
@@ -105,6 +106,57 @@ fn env_and_secret_files_travel_only_if_they_are_named() {
     assert_eq!(["all", "sent", "named"].map(files), [public, public, &format!(".env {public}")]);
     let second = stack(node, "deploy --build", &file);
     assert!(second.code == 0 && !second.err.contains("may hold secrets"), "{second:?}");
+}
+
+#[test]
+fn builds_get_tracked_env_files_and_ask_about_the_others() {
+    if !can_run() {
+        return;
+    }
+    let files = [("Dockerfile", "FROM box\nCOPY . /app"), (".env.example", "KEY="), (".env.local", "KEY=laptop")];
+    let swarm = project(&files);
+    let (node, folder) = (&swarm.machines[0], swarm.machines[0].scratch("shop"));
+    let git = |line: &str| {
+        assert!(Command::new("git").args(line.split(' ')).current_dir(&folder).status().unwrap().success())
+    };
+    git("init -q");
+    git("add .env");
+    let file = format!("services:\n  web: {{build: ., command: [sleep, 1d], env_file: .env, {QUICK}}}\n");
+    let advice = "write the line `.env.local` to leave it out, or `!.env.local` to include it";
+    for refused in [stack(node, "deploy --build", &file), skep(node, &format!("build {}", folder.display()))] {
+        assert!(refused.code == 1 && refused.err.contains(advice), "{refused:?}");
+    }
+    for (line, expected) in [(".env.local", ".env .env.example\n"), ("!.env.local", ".env .env.example .env.local\n")] {
+        fs::write(folder.join(".dockerignore"), line).unwrap();
+        let deployed = stack(node, "deploy --build", &file);
+        assert!(deployed.code == 0 && !deployed.err.contains("may hold secrets"), "{deployed:?}");
+        assert_eq!(shell(node, "shop_web.1", "cd /app; echo .env*").ok(), expected);
+    }
+}
+
+#[test]
+fn anonymous_volume_follows_its_image_until_a_task_changes_a_file_of_it() {
+    if !can_run() {
+        return;
+    }
+    let swarm = project(&[("Dockerfile", "FROM box\nCOPY dep /app/node_modules/dep")]);
+    let node = &swarm.machines[0];
+    let file = format!(
+        "services:\n  web: {{build: ., init: true, command: [sleep, 1d], volumes: [/app/node_modules], {QUICK}}}\n"
+    );
+    let run = |script: &str| shell(node, "shop_web.1", &format!("cd /app/node_modules; {script}")).ok();
+    let release = |version: &str| {
+        fs::write(node.scratch("shop/dep"), version).unwrap();
+        stack(node, "deploy --build", &file).ok();
+    };
+    release("v1");
+    run("echo +own >.cache");
+    release("v2");
+    assert_eq!(run("cat dep .cache"), "v2+own\n");
+    skep(node, "stack rollback shop").ok();
+    assert_eq!(run("cat dep .cache; echo +patch >>dep"), "v1+own\n");
+    release("v3");
+    assert_eq!(run("cat dep .cache"), "v1+patch\n+own\n");
 }
 
 #[test]

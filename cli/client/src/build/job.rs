@@ -129,6 +129,12 @@ impl BuildJob {
         self.files.contains(&FileOutput::Archive(None))
     }
 
+    /// Returns the ignore file that has the name of the Dockerfile, if it exists.
+    pub(super) fn own_ignore_file(&self) -> Option<PathBuf> {
+        let dockerfile = self.dockerfile.clone().unwrap_or_else(|| Path::new(&self.context).join("Dockerfile"));
+        Some(dockerfile.with_added_extension("dockerignore")).filter(|path| path.is_file())
+    }
+
     /// Fails if a context folder or the Dockerfile is missing.
     pub(crate) fn check_sources(&self) -> anyhow::Result<()> {
         self.folders()?;

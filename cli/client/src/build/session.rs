@@ -38,6 +38,8 @@ use crate::output::prompt;
 pub(super) struct BuildSession {
     folders: BTreeMap<String, PathBuf>,
     private_files: PrivateFiles,
+    /// The ignore file of the Dockerfile, which takes the place of that of the context.
+    own_ignore_file: Option<PathBuf>,
     offers_stdin: bool,
     secrets: BTreeMap<String, Vec<u8>>,
     agents: BTreeMap<String, SshAgent>,
@@ -51,6 +53,7 @@ impl BuildSession {
         Ok(Self {
             folders,
             private_files: job.private_files.clone(),
+            own_ignore_file: job.own_ignore_file(),
             offers_stdin: job.context == "-",
             secrets: secrets.collect::<anyhow::Result<_>>()?,
             agents: job.ssh.iter().map(|text| SshAgent::open(text)).collect::<anyhow::Result<_>>()?,
@@ -93,6 +96,18 @@ impl BuildSession {
         }
     }
 
+    fn list(&self, root: &Path, query: &FolderQuery) -> anyhow::Result<Vec<(FolderEntry, PathBuf)>> {
+        let with_path = |entry: FolderEntry| {
+            let path = root.join(OsStr::from_bytes(&entry.path));
+            (entry, path)
+        };
+        let mut entries = list_folder(root, query)?;
+        self.private_files.withhold(root, query, &mut entries);
+        let own = self.own_ignore_file.clone().filter(|_| query.name == "context");
+        self.private_files.refuse_others(root, query, &entries, &own.unwrap_or_else(|| root.join(".dockerignore")))?;
+        Ok(entries.into_iter().map(with_path).collect())
+    }
+
     async fn answer(self: Arc<Self>, head: RpcHead, mut rpc: Rpc, reports: mpsc::Sender<Rpc>) -> Result<(), Status> {
         let unknown = || Status::not_found("the user has not offered it");
         match head.path.as_str() {
@@ -100,7 +115,7 @@ impl BuildSession {
             calls::READ_FOLDER => {
                 let query = calls::folder_query(&head);
                 let root = self.folders.get(&query.name).ok_or_else(unknown)?.clone();
-                send_files(rpc, blocking(move || list(root, &query, &self.private_files)).await?).await.map(drop)
+                send_files(rpc, blocking(move || self.list(&root, &query)).await?).await.map(drop)
             }
             calls::READ_UPLOAD if self.offers_stdin => rpc.output.send_all(tokio::io::stdin()).await,
             calls::READ_SECRET => {
@@ -150,16 +165,6 @@ pub(crate) fn read_secret(id: &str, source: &SecretSource) -> anyhow::Result<Vec
             value.map(OsStringExt::into_vec)
         }
     }
-}
-
-fn list(root: PathBuf, query: &FolderQuery, private: &PrivateFiles) -> anyhow::Result<Vec<(FolderEntry, PathBuf)>> {
-    let with_path = |entry: FolderEntry| {
-        let path = root.join(OsStr::from_bytes(&entry.path));
-        (entry, path)
-    };
-    let mut entries = list_folder(&root, query)?;
-    private.withhold(&root, query, &mut entries);
-    Ok(entries.into_iter().map(with_path).collect())
 }
 
 fn login(host: &str) -> anyhow::Result<CredentialsResponse> {

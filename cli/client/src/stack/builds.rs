@@ -14,7 +14,7 @@ use skep_proto::pb;
 
 use super::notices::Notices;
 use super::running::{RunningServices, container, containers_mut, image};
-use super::travel::{private_files, shown_name};
+use super::travel::{shown_name, used_private_files};
 use crate::build::{BuildJob, PrivateFiles, SecretSource, build};
 use crate::connect::Daemon;
 use crate::error;
@@ -145,7 +145,7 @@ impl<'a> StackBuilds<'a> {
             stack,
             groups,
             mark: mark_of(stack, running),
-            private_files: PrivateFiles::new(private_files(stack, running)),
+            private_files: PrivateFiles::new(used_private_files(stack, running), running.is_for_follower),
         };
         for (name, build) in builds.groups.iter().flatten() {
             if let Err(failure) = builds.job(name, build, &BTreeMap::new(), true).check_sources() {

@@ -22,7 +22,7 @@ use super::follow::FollowedDeploy;
 use super::notices::Notices;
 use super::running::{RunningServices, container, image};
 use super::travel::{self, TravellingFiles};
-use super::{git, job_inputs, list, plan, wait};
+use super::{job_inputs, list, plan, wait};
 use crate::connect::Daemon;
 use crate::error;
 use crate::exit::Exit;
@@ -134,7 +134,7 @@ async fn begin_deploy(daemon: &Daemon, flags: &DeployFlags) -> anyhow::Result<pb
     let mut notices = begun.as_ref().map(Notices::of).unwrap_or_default();
     let (stack, running, mut files) = flags.request.read(daemon, Some(&flags.stack), &mut notices).await?;
     refuse_remarks(&stack.remarks.missing)?;
-    let commit = git::commit_of(stack.folder.as_ref()).unwrap_or_default();
+    let commit = crate::git::commit_of(stack.folder.as_ref()).unwrap_or_default();
     let builds = StackBuilds::of(&stack, &running)?;
     let draft = flags.request.of(stack.spec.clone(), &files);
     check_size("deploy", &draft)?;

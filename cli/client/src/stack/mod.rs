@@ -19,7 +19,6 @@ mod command;
 mod deploy;
 mod files;
 mod follow;
-mod git;
 mod job_inputs;
 pub(crate) mod list;
 mod logs;

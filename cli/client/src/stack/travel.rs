@@ -22,6 +22,7 @@ use crate::docker::ApiRequest;
 use crate::docker::error::status;
 use crate::docker::transfer::archive_body;
 use crate::error::message;
+use crate::git::is_tracked;
 use crate::host_commands::is_client_only;
 use crate::output::{print, print_to_stderr};
 
@@ -108,12 +109,34 @@ pub(super) fn select(
     Ok(selected.into_values().collect())
 }
 
-/// Returns the env and secret files of a deploy, which travel only if they are named. Those of a follower are in git.
-pub(super) fn private_files(stack: &Stack, running: &RunningServices) -> Vec<PathBuf> {
+/// Returns the secret files and the untracked env files of a deploy, which travel only if they are named.
+fn private_files(stack: &Stack, running: &RunningServices) -> Vec<PathBuf> {
+    private_among(stack, running, stack.remarks.env_files.keys())
+}
+
+/// Returns those of them whose values the deploy uses. A build stops at the others.
+pub(super) fn used_private_files(stack: &Stack, running: &RunningServices) -> Vec<PathBuf> {
+    private_among(stack, running, stack.remarks.used_env_files())
+}
+
+/// The files of a follower are all in git.
+fn private_among<'a>(
+    stack: &'a Stack,
+    running: &RunningServices,
+    env_files: impl Iterator<Item = &'a String>,
+) -> Vec<PathBuf> {
     if running.is_for_follower {
         return Vec::new();
     }
-    stack.remarks.private_files.iter().map(|path| real_path(path)).filter(|path| path.is_file()).collect()
+    let untracked = env_files.map(|path| real_path(path)).filter(|path| path.is_file() && !is_tracked(path));
+    stack
+        .remarks
+        .secret_files
+        .iter()
+        .map(|path| real_path(path))
+        .filter(|path| path.is_file())
+        .chain(untracked)
+        .collect()
 }
 
 /// Returns a path as the user knows it.

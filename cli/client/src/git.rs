@@ -1,4 +1,4 @@
-//! Finds the git commit of a project, for the history of its stack.
+//! Asks git about the files of a project.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -7,12 +7,20 @@ use skep_proto::model::follow::COMMIT_LEN;
 
 /// Returns the commit of a folder, with `-dirty` if its tracked files differ from it. Returns `None`
 /// without a repository, a commit or the program `git`.
-pub(super) fn commit_of(folder: &Path) -> Option<String> {
+pub(crate) fn commit_of(folder: &Path) -> Option<String> {
     folder.ancestors().find(|parent| parent.join(".git").exists())?;
     // Without the first option, git would write the index, which then belongs to root after `sudo`.
     let arguments = ["--no-optional-locks", "status", "--porcelain=v2", "--branch", "--untracked-files=no", "."];
     let output = Command::new("git").args(arguments).current_dir(folder).stdin(Stdio::null()).output().ok()?;
     commit_in(&String::from_utf8_lossy(&output.stdout))
+}
+
+/// Returns whether git tracks a file. Without a repository or the program `git`, it does not.
+pub(crate) fn is_tracked(file: &Path) -> bool {
+    let Some((folder, name)) = file.parent().zip(file.file_name()) else { return false };
+    let mut git = Command::new("git");
+    git.args(["--literal-pathspecs", "ls-files", "--error-unmatch", "--"]).arg(name).current_dir(folder);
+    git.stdin(Stdio::null()).output().is_ok_and(|output| output.status.success())
 }
 
 fn commit_in(status: &str) -> Option<String> {
