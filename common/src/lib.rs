@@ -10,6 +10,7 @@ pub mod delay;
 pub mod disk;
 pub mod duration;
 pub mod firewall;
+pub mod inner_port;
 pub mod kept_volume;
 pub mod kernel;
 pub mod label;

@@ -53,3 +53,32 @@ fn private_port_refuses_the_neighbors_of_a_node_behind_a_router() {
     assert!(reaches(&neighbor, 8080));
     assert!(!reaches(&neighbor, 5432), "the address of the router opens the port");
 }
+
+#[test]
+fn ports_of_databases_are_private_in_services_and_plain_containers() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    CommandResult::of(network.run(&["ip", "addr", "add", &format!("{SHARED}/24"), "dev", "br0"])).ok();
+    let (manager, public) = (machine_at(&network, MANAGER, SHARED), machine_at(&network, "203.0.113.3", SHARED));
+    skep(&manager, &format!("swarm init --advertise-addr {MANAGER}")).ok();
+    manager.import_busybox("box");
+    let create = "service create --update-monitor 1ms --stop-signal KILL --name";
+    let db = "db --mount src=pg,dst=/var/lib/postgresql -p 5433:5433 box httpd -f -p 5433";
+    let warning = skep(&manager, &format!("{create} {db}")).err;
+    skep(&manager, &format!("{create} open -p published=6379,target=6379,clients=all box httpd -f -p 6379")).ok();
+    let plain = skep(&manager, "run -d -p 9229:9229 -p 0.0.0.0:9230:9229 box httpd -f -p 9229");
+    assert!(plain.err.contains("0.0.0.0:9229:9229 opens it"), "{plain:?}");
+    wait_for_value("the ports", [true; 4], || [5433, 6379, 9229, 9230].map(|port| reaches(&manager, port)));
+    assert_eq!([5433, 6379, 9229, 9230].map(|port| reaches(&public, port)), [false, true, false, true]);
+
+    let advice =
+        warning.split('`').find_map(|part| part.strip_prefix("skep service update --publish-add")).expect(&warning);
+    skep(&manager, &format!("service update --publish-add{advice}")).ok();
+    wait_for_value("the opened port", true, || reaches(&public, 5433));
+    assert!(!skep(&manager, "service update --env-add A=1 db").err.contains("admits only"));
+    assert!(!skep(&manager, "problems").out.contains("open to the internet"));
+    skep(&manager, "service update --publish-add published=5433,target=5433,clients=private db").ok();
+    wait_for_value("the closed port", false, || reaches(&public, 5433));
+}

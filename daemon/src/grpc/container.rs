@@ -126,7 +126,7 @@ fn port_message(port: &PublishedPort) -> pb::PortConfig {
         mode: pb::PublishMode::Host.into(),
         bind_address: port.address.map(|address| address.to_string()).unwrap_or_default(),
         local_only: false,
-        is_private: false,
+        is_private: port.is_private,
     }
 }
 

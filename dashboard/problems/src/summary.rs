@@ -93,6 +93,20 @@ impl ServiceSummary {
         stack_of(&self.spec.labels)
     }
 
+    /// Returns the spec with its container.
+    pub fn whole_spec(&self) -> Option<skep_proto::model::ServiceSpec> {
+        let mut whole = self.spec.clone();
+        whole.task.get_or_insert_default().container = Some(self.container.clone());
+        whole.try_into().ok()
+    }
+
+    /// Returns the run because of which the schedule skips its next time, unless that run ends before.
+    pub fn blocking_run(&self) -> Option<&pb::JobRun> {
+        let settings = self.spec.job.as_ref().filter(|it| it.schedule.is_some())?;
+        let forbids = settings.concurrency() == pb::ConcurrencyPolicy::Forbid;
+        self.last_run().filter(|run| forbids && run.state() == RunState::Running)
+    }
+
     /// Returns the image without its digest.
     pub fn image(&self) -> &str {
         self.container.image.split('@').next().unwrap_or_default()

@@ -18,6 +18,17 @@ pub(crate) fn ports(text: &str) -> anyhow::Result<Vec<PortConfig>> {
     read.map_err(|problem| usage(format!("failed to publish {text:?}: {problem}")))
 }
 
+/// Notes in a spec which of these values of `--publish` have `clients=all`.
+///
+/// # Errors
+/// If a text is not a port.
+pub(crate) fn note_opened(spec: &mut skep_proto::model::ServiceSpec, texts: &[String]) -> anyhow::Result<()> {
+    for text in texts.iter().filter(|text| text.split(',').any(|field| field.replace(' ', "") == "clients=all")) {
+        ports(text)?.iter().for_each(|port| spec.open_port(port.target));
+    }
+    Ok(())
+}
+
 /// The value of `--publish-rm`: published ports that must be removed.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct PortRemoval {

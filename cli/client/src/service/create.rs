@@ -17,7 +17,7 @@ use crate::exit::Exit;
 use crate::flags::env::{Lookup, file_lines, variables};
 use crate::flags::labels::labels;
 use crate::flags::placement::{capability, constraint, host, name_server, preference};
-use crate::flags::ports::ports;
+use crate::flags::ports::{note_opened, ports};
 use crate::flags::values::read_all;
 use crate::names;
 use crate::output::{client_variable, print, print_to_stderr};
@@ -138,6 +138,7 @@ impl ServiceCreateFlags {
             routes: crate::route::read_routes(&self.http)?,
             min_available: MinAvailable::default(),
         };
+        note_opened(&mut spec, &self.publish)?;
         let mut words = self.words.iter().cloned();
         spec.task.container.image = words.next().unwrap_or_default();
         spec.task.container.args = words.collect();

@@ -13,7 +13,7 @@ use crate::error::usage;
 use crate::flags::env::{Lookup, edit_variables, has_variable};
 use crate::flags::labels::edit_labels;
 use crate::flags::placement::{capability, constraint, host, name_server, preference};
-use crate::flags::ports::{PortRemoval, ports};
+use crate::flags::ports::{PortRemoval, note_opened, ports};
 use crate::flags::values::read_all;
 use crate::flags::words::words;
 
@@ -56,6 +56,7 @@ impl ListEdits {
         edit(&mut container.hosts, &gone, read_all(&self.host_add, host)?);
         edit(&mut container.dns, &read_all(&self.dns_rm, name_server)?, read_all(&self.dns_add, name_server)?);
         self.edit_ports(&mut spec.ports)?;
+        note_opened(spec, &self.publish_add)?;
         self.edit_capabilities(spec);
         self.options.apply(&mut spec.task.container).map(drop)
     }

@@ -41,6 +41,13 @@ async fn create(mut call: Call) -> Answer {
     })?;
     let warnings = [port_warning, label_warning].map(|warning| warning(&call.api.config, &container.config));
     let mut warnings: Vec<String> = warnings.into_iter().flatten().collect();
+    warnings.extend(container.config.spec.ports.iter().filter(|port| port.is_private).map(|port| {
+        let (published, target) =
+            (if port.published == 0 { String::new() } else { port.published.to_string() }, port.target);
+        format!(
+            "port {target} admits only this machine and private networks; 0.0.0.0:{published}:{target} opens it to all"
+        )
+    }));
     warnings.extend(
         container.mounts.iter().filter_map(|mount| call.api.config.containers.bind_source_warning(&mount.source)),
     );

@@ -1,36 +1,35 @@
 //! Finds what the internet can reach or read, because an upgrade cuts no connection that works.
 
 use skep_common::address::is_public;
+use skep_proto::model::PortConfig;
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{PortConfig, PublishMode, ServiceSpec};
 use skep_proto::pb::{self, DataPathEncryption};
 
 use super::Finding;
 use crate::summary::{NodeSummary, ServiceSummary};
 use crate::words::{Tone, url};
 
-/// Returns a problem for each port that a deploy would have made private. `is_deployed` accepts the stacks of `skep`.
+/// Returns a problem for each open port that a new service would have private. `is_deployed` accepts the stacks of `skep`.
 pub(super) fn of_ports(service: &ServiceSummary, is_deployed: impl Fn(&str) -> bool) -> Vec<Finding> {
-    if service.spec.ports.is_empty() || !stack_of(&service.spec.labels).is_some_and(is_deployed) {
+    if service.spec.ports.is_empty() {
         return Vec::new();
     }
-    let mut whole = service.spec.clone();
-    whole.task.get_or_insert_default().container = Some(service.container.clone());
-    let Ok(spec) = ServiceSpec::try_from(whole) else { return Vec::new() };
+    let Some(spec) = service.whole_spec() else { return Vec::new() };
     let name = &service.spec.name;
-    let finding = |&PortConfig { target, published, mode, .. }: &PortConfig| {
+    let finding = |port: &PortConfig| {
+        let PortConfig { target, published, .. } = *port;
         let title = format!("Port {target} of {name} is open to the internet");
-        let mode = if mode == PublishMode::Host { ",mode=host" } else { "" };
-        let (flags, number) = match published {
-            0 => (format!("--publish-rm {target} --publish-add "), String::new()),
-            _ => (format!("--publish-add published={published},"), published.to_string()),
+        let number = if published == 0 { String::new() } else { published.to_string() };
+        let opening = match stack_of(&service.spec.labels).is_some_and(&is_deployed) {
+            true => format!("\"0.0.0.0:{number}:{target}\" in its file"),
+            false => format!("`{}`", spec.clients_command(port, "all")),
         };
-        let advice = format!(
-            "close it with `skep service update {flags}target={target}{mode},clients=private {name}`, or keep it open \
-             with \"0.0.0.0:{number}:{target}\" in its file"
-        );
-        Finding::new(format!("port/{name}/{published}/{target}"), Tone::Warning, title, url("services", name))
-            .because("it leads to a database or around a route, and no firewall of a node guards it", &advice)
+        let advice =
+            format!("close it with `{}`, or keep it open with {opening}", spec.clients_command(port, "private"));
+        Finding::new(format!("port/{name}/{published}/{target}"), Tone::Warning, title, url("services", name)).because(
+            "it leads to a database, to a debugger or around a route, and no firewall of a node guards it",
+            &advice,
+        )
     };
     spec.exposed_ports().map(finding).collect()
 }

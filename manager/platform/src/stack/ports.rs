@@ -1,7 +1,6 @@
 //! Makes the ports of databases, and those behind routes, private.
 
 use skep_proto::model::ServiceSpec;
-use skep_proto::model::exposure::OPEN_PORTS_LABEL;
 
 use super::draft::StackDraft;
 
@@ -13,9 +12,8 @@ impl StackDraft<'_> {
 
     /// The same for a revision that returns. One of version 0.4 lacks the label of the ports that a user has opened.
     pub(super) fn keep_open_ports(&self, spec: &mut ServiceSpec) {
-        let live = self.state.service_by_name(spec.name.as_str()).filter(|_| spec.exposed_ports().next().is_some());
-        if let Some(open) = live.and_then(|it| it.spec.settings().open_ports()) {
-            spec.labels.entry(OPEN_PORTS_LABEL.to_owned()).or_insert_with(|| open.to_owned());
+        if let Some(live) = self.state.service_by_name(spec.name.as_str()) {
+            spec.keep_opened_ports(&live.spec);
         }
         self.close_inner_ports(spec);
     }

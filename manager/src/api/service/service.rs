@@ -60,7 +60,8 @@ pub(super) async fn create(
         None => Vec::new(),
     };
     completion_warnings.extend(specs::confine(store, request.spec.as_deref_mut(), true)?);
-    let spec = Box::new(check_spec(store, request.spec.map(|spec| *spec), "create service request")?);
+    let mut spec = Box::new(check_spec(store, request.spec.map(|spec| *spec), "create service request")?);
+    completion_warnings.extend(specs::close_inner_ports(&mut spec, None));
     let needs_state = can_have_warnings(&spec);
     if needs_state {
         check_external_volumes(&store.read(), &spec)?;
@@ -98,6 +99,8 @@ pub(super) async fn update(
     };
     request_warnings.extend(specs::confine(store, request.spec.as_mut(), false)?);
     let mut spec = check_spec(store, request.spec, "update service request")?;
+    let live = store.read().service_by_name(spec.name.as_str()).cloned();
+    request_warnings.extend(specs::close_inner_ports(&mut spec, live.as_ref().map(|live| &live.spec)));
     network::renew_tasks_for_routes(&store.read(), &mut spec);
     if request.deployed_with.is_some() {
         let kept_image = skep_manager_platform::stack::database_image::keep(&store.read(), &mut spec);

@@ -1,6 +1,7 @@
 //! Completes the specs in requests with defaults, and with the rules of time zones.
 
 use skep_proto::convert::ConvertError;
+use skep_proto::model::{PortConfig, ServiceSpec};
 use skep_proto::pb::{self, Zeros};
 
 use crate::api::{ApiError, defaults};
@@ -54,6 +55,21 @@ pub(super) fn confine(
     let rights = store.caller_rights();
     let Some(spec) = spec.filter(|spec| !is_new || confine::may_mark(rights, spec)) else { return Ok(None) };
     Ok(confine::mark(&store.read(), rights, None, spec)?)
+}
+
+/// Makes the inner ports of a spec private, outside of a deploy. Returns a warning for each one that closes now.
+pub(super) fn close_inner_ports(spec: &mut ServiceSpec, live: Option<&ServiceSpec>) -> Vec<String> {
+    if let Some(live) = live {
+        spec.keep_opened_ports(live);
+    }
+    let closed = spec.close_inner_ports(live);
+    let warning = |port: &PortConfig| {
+        let (target, name, command) = (port.target, &spec.name, spec.clients_command(port, "all"));
+        format!(
+            "port {target} of service {name} admits only the nodes and private networks; `{command}` opens it to all"
+        )
+    };
+    closed.iter().map(warning).collect()
 }
 
 /// Completes a spec that replaces the spec of the service with its name, and returns the warnings.

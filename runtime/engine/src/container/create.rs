@@ -80,6 +80,10 @@ impl Engine {
         let mut config = request.config;
         self.add_volumes_from(&mut config)?;
         defaults::add(&mut config, &image.config);
+        // The managers have decided for a task.
+        if !request.is_transient {
+            defaults::close_inner_ports(&mut config);
+        }
         if let Some(log) = &mut config.log {
             log.add_defaults(&self.default_log.lock());
             // The managers have checked the options of a task.

@@ -3,6 +3,7 @@
 
 use serde::Deserialize;
 use serde::de::value::{Error as ValueError, StrDeserializer};
+use skep_common::inner_port::is_inner_port;
 use skep_image::ImageConfig;
 use skep_runtime::container::{command, signal};
 use skep_runtime::security::CapabilitySet;
@@ -33,6 +34,13 @@ fn publish_exposed(config: &mut ContainerConfig) {
         if !ports.iter().any(|port| (port.target, port.protocol) == (target, protocol)) {
             ports.push(PublishedPort { target, protocol, ..PublishedPort::default() });
         }
+    }
+}
+
+/// Makes the ports of databases and debuggers private, unless they have an address.
+pub(super) fn close_inner_ports(config: &mut ContainerConfig) {
+    for port in config.spec.ports.iter_mut().filter(|port| port.protocol == Protocol::Tcp && port.address.is_none()) {
+        port.is_private = is_inner_port(&config.spec.image, false, port.target);
     }
 }
 
