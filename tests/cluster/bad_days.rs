@@ -213,3 +213,21 @@ fn removal_by_name_takes_the_node_that_has_left() {
     skep(manager, &format!("node rm --force {}", worker.hostname)).ok();
     assert_eq!(manager.column(&["node", "ls"], "{{.Status}}"), ["Ready", "Ready"]);
 }
+
+#[test]
+fn run_that_blocks_its_schedule_is_a_problem_with_a_cure() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    let machine = single_node(&network);
+    let create = "service create --name report --mode replicated-job --init --schedule";
+    machine.skep(&Vec::from_iter(create.split(' ').chain(["@every 1s", "box", "sleep", "999"]))).ok();
+    let problems = || skep(&machine, "problems").out;
+    let listed =
+        wait_for("the problem", SOON, || Some(problems()).filter(|it| it.contains("schedule of report is blocked")));
+    let cure = listed.split('`').find_map(|part| part.strip_prefix("skep service update")).expect(&listed);
+    skep(&machine, &format!("service update{cure}")).ok();
+    wait_for("the next run", SOON, || skep(&machine, "service runs report").ok().to_lowercase().find("replaced"));
+    assert!(!problems().contains("is blocked"));
+}

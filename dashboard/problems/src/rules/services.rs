@@ -15,6 +15,9 @@ const FAILURES_MAX: u32 = 200;
 /// A deploy that was rolled back stays a problem for this time, or until the next deploy.
 const ROLLBACK_SHOWN_MS: u64 = 3_600_000;
 
+/// A run of this age blocks its schedule from the first skip on.
+const BLOCKED_MS_MAX: u64 = 3_600_000;
+
 /// Returns the problem of a stack whose last deploy has failed, or was rolled back recently.
 pub async fn of_stack(view: &ClusterView<'_>, name: &str, revisions: &[pb::StackRevision]) -> Option<Finding> {
     let (revision, what) = match revisions {
@@ -60,6 +63,7 @@ pub async fn of_services(view: &ClusterView<'_>, services: &[ServiceSummary], ex
     }
     others.extend(services.iter().filter_map(of_left_files));
     others.extend(services.iter().filter_map(of_memory_kills));
+    others.extend(services.iter().filter_map(of_blocked_schedule));
     join_all(explained).await.into_iter().flatten().chain(others).collect()
 }
 
@@ -70,6 +74,23 @@ fn of_memory_kills(service: &ServiceSummary) -> Option<Finding> {
     let title = format!("Processes of {name} are killed for lack of memory");
     let problem = Finding::new(format!("memory/{name}"), Tone::Warning, title, url("services", name));
     Some(problem.because(&reason, "raise its memory limit, or mend the leak").with_undo(&kills.undo))
+}
+
+/// Returns a problem if a run has made its schedule skip twice, or after an hour. A job that usually takes so long is well.
+fn of_blocked_schedule(service: &ServiceSummary) -> Option<Finding> {
+    let (name, job, run) = (&service.spec.name, service.job.as_ref()?, service.blocking_run()?);
+    let completed = job.runs.iter().filter(|it| it.state() == RunState::Complete);
+    let usual = completed.map(|it| it.ended_at.saturating_sub(it.started_at)).max().unwrap_or(0);
+    let allowed = (job.next_run_at.saturating_sub(job.last_skip_at) * 3 / 2).min(BLOCKED_MS_MAX).max(2 * usual);
+    (job.last_skip_at > run.started_at + allowed).then(|| {
+        let title = format!("The schedule of {name} is blocked");
+        let reason = format!("run {} has not ended, so the later ones are skipped", run.iteration);
+        let name_word = quote(name);
+        let advice = format!(
+            "see `skep service logs {name_word}`; `skep service update --concurrency-policy replace {name_word}` lets the next run stop it"
+        );
+        Finding::new(format!("schedule/{name}"), Tone::Warning, title, url("services", name)).because(&reason, &advice)
+    })
 }
 
 fn of_left_files(service: &ServiceSummary) -> Option<Finding> {

@@ -15,7 +15,7 @@ pub(crate) struct JobFlags {
     /// Number of job tasks to run concurrently (default: the number of replicas)
     #[arg(long, value_name = "NUMBER")]
     max_concurrent: Option<u32>,
-    /// Fail a run of the job if more than this number of its tasks fail (default: none)
+    /// Fail a run of the job if more than this number of its tasks fail (default: none, or three tries with a schedule)
     #[arg(long, value_name = "NUMBER|none", value_parser = parse_limit)]
     backoff_limit: Option<BackoffLimit>,
     /// Fail a run of the job if it takes longer than this (0: no limit)
@@ -76,7 +76,9 @@ impl JobFlags {
         }
         let job = &mut spec.job;
         let unless_zero = |span: Duration| (!span.is_zero()).then_some(span);
-        job.backoff_limit = self.backoff_limit.map_or(job.backoff_limit, |limit| limit.0);
+        // Without a stored limit, a scheduled run would get the default.
+        let unlimited = (job.schedule.is_some() || self.schedule.is_some()).then_some(u32::MAX);
+        job.backoff_limit = self.backoff_limit.map_or(job.backoff_limit, |limit| limit.0.or(unlimited));
         job.time_limit = self.job_time_limit.map_or(job.time_limit, unless_zero);
         job.remove_after = self.job_remove_after.map_or(job.remove_after, unless_zero);
         job.history = self.job_history.or(job.history);

@@ -16,6 +16,9 @@ use super::run_slot::{RunSlot, RunSlotState, RunVersion};
 use crate::successors::view::{PlannerView, SlotTasks};
 use skep_manager_state::store::{Change, JobIndex};
 
+/// The number of tries for each task of a scheduled run, unless the job has a limit.
+const SCHEDULED_TRIES: u32 = 3;
+
 /// Maximum number of failures that are counted in one plan. These failures are written in one
 /// transaction, which must fit into a proposal. The next plan counts the remaining failures.
 const FAILURES_MAX: usize = 128;
@@ -158,6 +161,15 @@ impl<'a> RunPlanner<'a> {
         Some(JobRun { state: RunState::Running, deadline, ended_at: None, message: String::new(), ..self.run.clone() })
     }
 
+    /// Returns whether a failed task ends a scheduled run that has no limit of its own. The next run is its next try.
+    fn was_last_try(&self, failed: &Task) -> bool {
+        let spec = &self.view.service.spec;
+        let has_limit = spec.job.backoff_limit.is_some() || spec.task.restart.max_attempts.is_some();
+        // A task that has run for long begins its count again, so a run of one task counts all its failures.
+        let earlier = if self.run.total == 1 { self.run.failures } else { failed.failures.in_a_row };
+        spec.job.schedule.is_some() && !has_limit && earlier + 1 >= SCHEDULED_TRIES
+    }
+
     /// Counts the tasks that have failed, and replaces them. If the job run has exceeded its
     /// back-off limit, ends the run instead.
     fn count_failures(&self, draft: &mut PlanDraft) -> Option<(JobRun, Vec<Change>)> {
@@ -170,6 +182,10 @@ impl<'a> RunPlanner<'a> {
             Some(limit) => {
                 let what = self.describe_failure(last);
                 self.end(RunState::Failed, format!("{what}; the back-off limit of {limit} allows no further attempt"))
+            }
+            None if let Some((_, task)) = failed.iter().find(|(_, task)| self.was_last_try(task)) => {
+                let what = self.describe_failure(task);
+                self.end(RunState::Failed, format!("{what}; a scheduled run gets {SCHEDULED_TRIES} tries"))
             }
             None => {
                 // Skip removed nodes, because a task for such a node makes the store refuse the

@@ -145,6 +145,22 @@ fn failed_job_tasks_are_retried_up_to_the_backoff_limit() {
 
 /// Docker Swarm gives a job slot a new task even after its restart limit.
 #[test]
+fn scheduled_run_gets_three_tries_unless_it_has_a_limit() {
+    for (limit, expected) in [(None, RunState::Failed), (Some(9), RunState::Running)] {
+        let mut spec = scheduled(ConcurrencyPolicy::Forbid, MissedRuns::RunOnce);
+        spec.job.backoff_limit = limit;
+        let (mut world, service) = start(2, spec);
+        world.reach_next_run(service);
+        for seconds in [5, 10, 0] {
+            assert_eq!(world.last_run(service).state, RunState::Running);
+            world.end_running(service, TaskState::Failed);
+            world.pass_time(service, Duration::from_secs(seconds));
+        }
+        assert_eq!((world.last_run(service).state, world.last_run(service).failures), (expected, 3));
+    }
+}
+
+#[test]
 fn failed_slot_does_not_stop_the_other_job_slots() {
     let mut spec = job(1, 2);
     spec.task.restart.condition = RestartCondition::None;
