@@ -99,7 +99,9 @@ fn lost_node_is_named_and_costs_only_its_own_lines() {
     swarm.machines[1].lose_power();
     swarm.wait_for_line("m2 Down");
     let result = skep(&swarm.machines[0], search);
-    assert_eq!((&*result.out, &*result.err), ("on m1\n", "WARNING: node m2 is down, so its history is missing\n"));
+    assert_eq!((result.code, &*result.out), (1, "on m1\n"));
+    assert!(result.err.starts_with("WARNING: node m2 is down, so its history is missing\n"), "{result:?}");
+    assert_eq!(skep(&swarm.machines[0], &format!("{search} --node m1")).ok(), "on m1\n");
     assert!(skep(&swarm.machines[0], "service purge-logs web").refused(1).contains("node m2 is down"));
     wait_for_parts(&swarm.machines[0], "timeline", &["node m2 is down; it has not ended"]);
 }

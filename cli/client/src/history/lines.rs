@@ -8,7 +8,7 @@ use regex::bytes::{Regex, RegexBuilder};
 use skep_proto::model::history::{CONTEXT_MAX, MS_NS, TAIL_MAX};
 use skep_proto::pb;
 
-use super::{client, print_warnings, time_of};
+use super::{client, print_warnings, require_all_nodes, time_of};
 use crate::connect::Daemon;
 use crate::error::usage;
 use crate::log::{formatted_line, sink};
@@ -109,13 +109,14 @@ impl SearchFlags {
         }
         let mut pages = client(daemon).list_past_lines(query).await?.into_inner();
         let mut prefixes = Vec::new();
-        let mut held = Vec::new();
+        let (mut held, mut lacks_node) = (Vec::new(), false);
         let shown = |prefixes: &[String], line: &pb::PastLine| {
             let prefix = prefixes.get(line.source as usize).map_or("", String::as_str);
             (sink(line.stderr), formatted_line(style.timestamps.then_some(line.time_ns / MS_NS), prefix, &line.data))
         };
         while let Some(page) = pages.message().await? {
             print_warnings(&page)?;
+            lacks_node |= page.lacks_node;
             prefixes.extend(page.sources.into_iter().map(|source| (style.prefix)(&source.into())));
             held.extend(page.lines);
             match tail {
@@ -127,7 +128,8 @@ impl SearchFlags {
             }
         }
         keep_last(&mut held, tail.unwrap_or(0), before);
-        write_lines(held.iter().map(|line| shown(&prefixes, line)))
+        write_lines(held.iter().map(|line| shown(&prefixes, line)))?;
+        require_all_nodes(lacks_node)
     }
 }
 

@@ -27,3 +27,9 @@ pub(crate) fn time_of(flag: Option<&str>) -> anyhow::Result<u64> {
 pub(crate) fn print_warnings(page: &pb::HistoryPage) -> anyhow::Result<()> {
     page.warnings.iter().try_for_each(|text| print_to_stderr(&format!("WARNING: {}", escape_line(text))))
 }
+
+/// Fails a search whose answer lacks the part of a node.
+pub(crate) fn require_all_nodes(lacks_node: bool) -> anyhow::Result<()> {
+    anyhow::ensure!(!lacks_node, "search all nodes: the result is incomplete; repeat the search when they answer");
+    Ok(())
+}

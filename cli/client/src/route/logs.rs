@@ -127,9 +127,10 @@ pub(super) async fn run(daemon: &Daemon, flags: &RouteLogsFlags) -> anyhow::Resu
 /// Prints the failed and slow requests from the history.
 async fn print_failed(daemon: &Daemon, flags: &RouteLogsFlags, query: pb::HistoryQuery) -> anyhow::Result<()> {
     let mut pages = history::client(daemon).list_failed_requests(query).await?.into_inner();
-    let mut counted = Vec::new();
+    let (mut counted, mut lacks_node) = (Vec::new(), false);
     while let Some(page) = pages.message().await? {
         history::print_warnings(&page)?;
+        lacks_node |= page.lacks_node;
         if flags.summary {
             counted.extend(page.requests.into_iter().filter_map(|it| it.record));
             continue;
@@ -144,7 +145,10 @@ async fn print_failed(daemon: &Daemon, flags: &RouteLogsFlags, query: pb::Histor
             print_exact(&(text + "\n"))?;
         }
     }
-    if flags.summary { print_exact(&summary(&counted)) } else { Ok(()) }
+    if flags.summary {
+        print_exact(&summary(&counted))?;
+    }
+    history::require_all_nodes(lacks_node)
 }
 
 /// Prints the selected ones of the recent requests, up to a time.

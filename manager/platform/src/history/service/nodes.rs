@@ -103,6 +103,7 @@ impl NodeAnswer {
                 return notes
                     .warn(format!("incomplete logs: node {name} {reason}, so the logs of its tasks are missing"));
             }
+            notes.page.lacks_node = true;
             notes.absences.push(format!("node {name} {reason}"));
             notes.warn(format!("node {name} {reason}, so its history is missing"));
         };
