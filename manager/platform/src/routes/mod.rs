@@ -29,7 +29,7 @@ pub(crate) mod table;
 mod versions;
 
 pub use listing::{RouteListing, UnknownRoute};
-pub(crate) use pause::{PauseError, PauseTarget};
+pub(crate) use pause::{PauseError, PauseTarget, end_pauses};
 pub use run::edges::EdgeAccess;
 pub use run::edges::rule_changes;
 pub use run::edges::{EdgeBoard, EdgeReports, OpenQuestion, RouteTable};

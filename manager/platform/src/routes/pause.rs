@@ -84,6 +84,11 @@ impl PauseTarget {
     }
 }
 
+/// Returns the changes that end all pauses of a stack.
+pub(crate) fn end_pauses(state: &State, stack: &str) -> Vec<Change> {
+    PauseTarget { stack: stack.to_ascii_lowercase(), host: String::new() }.ends(state)
+}
+
 /// Returns the pause of a host, or of a name that is redirected to it, or else that of its stack.
 fn pause_of<'a>(state: &'a State, stack: &str, host: &str) -> Option<&'a pb::RoutePause> {
     if !state.pauses().any(|it| !it.host.is_empty() && it.stack.eq_ignore_ascii_case(stack)) {

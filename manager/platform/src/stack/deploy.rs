@@ -332,5 +332,5 @@ pub fn remove(state: &State, name: &str, seed: Seed) -> Option<Vec<Change>> {
         ..Default::default()
     });
     let removals = draft.live.values().flat_map(|service| state.removal_of(service));
-    Some(removals.chain([mark]).collect())
+    Some(removals.chain(crate::routes::end_pauses(state, name)).chain([mark]).collect())
 }

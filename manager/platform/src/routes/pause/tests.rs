@@ -63,6 +63,17 @@ fn pause_of_a_stack_covers_the_routes_of_its_next_deploy() {
 }
 
 #[test]
+fn removal_of_a_stack_ends_only_its_pauses() {
+    let (mut world, _) = shop_and_bank();
+    ["shop", "a.test", "bank.test"].iter().for_each(|word| begin(&mut world, word, "x"));
+    let seed = world.seed();
+    let name =
+        world.state.services().filter_map(|it| stack_of(&it.spec.labels)).find(|it| it.eq_ignore_ascii_case("shop"));
+    world.apply(crate::stack::deploy::remove(&world.state, name.unwrap(), seed).unwrap());
+    assert_eq!(Vec::from_iter(world.state.pauses().map(|it| it.host.clone())), ["bank.test"]);
+}
+
+#[test]
 fn pause_of_a_host_follows_its_redirect_until_either_name_is_resumed() {
     for word in ["b.test", "new.test"] {
         let (mut world, shop) = shop_and_bank();
