@@ -106,3 +106,24 @@ fn git_has_its_own_id_and_calls_only_allowed_servers() {
     repository.push("main");
     assert_has(&skep(manager, "stack follow shop").refused(1), "--allow git=127.0.0.1:8112");
 }
+
+#[test]
+fn new_follower_leaves_a_running_stack_unconfined_and_says_how_to_change_that() {
+    if !can_run() {
+        return;
+    }
+    let (swarm, repository) = prepare(1);
+    let manager = &swarm.machines[0];
+    let file = "services: {db: {image: box, init: true, command: sleep 999, extra_hosts: ['node:host-gateway'], volumes: ['/sys:/host:ro']}}";
+    manager.skep_with(&["stack", "deploy", "-c", "-", "shop"], file.as_bytes()).ok();
+    let confined = format!("x-skep: {{confine: true}}\n{file}");
+    let plan = manager.skep_with(&["stack", "plan", "-c", "-", "shop"], confined.as_bytes());
+    for warning in ["cannot mount /sys", "cannot reach node, which is a node"] {
+        assert_has(&format!("{}{}", plan.out, plan.err), warning);
+    }
+    repository.write("compose.yaml", file);
+    repository.push("main");
+    skep(manager, &format!("stack follow shop {URL}#main --allow bind=/sys {}", repository.secret())).ok();
+    assert_eq!(id_on_node(manager, "shop_db"), 0);
+    assert_has(&skep(manager, "problems").out, "shop --confine");
+}

@@ -319,7 +319,9 @@ fn keep_protection(state: &State, stored: &pb::Follower, spec: &mut pb::FollowSp
         let name = stored.name.replace("_*", "-*");
         return Err(FollowError::Invalid(format!("names with _ before the * belong to another stack; write '{name}'")));
     }
-    spec.confine = spec.confine.or(stored.spec().confine).or(is_new.then_some(true));
+    // A stack that runs keeps its state, and a problem says how to confine it.
+    let runs_unconfined = state.services_of_stack(&stored.name).any(|it| !it.removing && !it.spec.task.is_confined());
+    spec.confine = spec.confine.or(stored.spec().confine).or((is_new && !runs_unconfined).then_some(true));
     spec.basic_auth = spec.basic_auth.take().or_else(|| stored.spec().basic_auth.clone());
     spec.forward_auth = spec.forward_auth.take().or_else(|| stored.spec().forward_auth.clone());
     spec.wildcard = spec.wildcard.take().or_else(|| stored.spec().wildcard.clone());

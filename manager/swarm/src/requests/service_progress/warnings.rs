@@ -1,7 +1,10 @@
 //! Warns about placement rules that probably do not work as the user expects.
 
+use std::path::Path;
+
 use crate::data::warnings::data_warnings;
 use crate::fit::NodeFit;
+use skep_proto::model::confine::ConfineMark;
 use skep_proto::model::settings::TimeSetting;
 use skep_proto::model::{Node, Service, ServiceSpec};
 
@@ -10,13 +13,17 @@ use skep_manager_state::store::State;
 /// Returns the warnings that do not depend on other services. A deploy shows only these, because it
 /// may create the other services at the same time.
 pub fn spec_warnings(state: &State, spec: &ServiceSpec) -> impl Iterator<Item = String> + use<> {
-    no_node_warning(state, spec).into_iter().chain(moved_volume_warning(spec)).chain(socket_warning(spec))
+    no_node_warning(state, spec)
+        .into_iter()
+        .chain(moved_volume_warning(spec))
+        .chain(socket_warning(spec))
+        .chain(unreachable_warnings(state, spec))
 }
 
 /// Returns `false` if a service with this spec has no warnings in any state of the cluster.
 pub fn can_have_warnings(spec: &ServiceSpec) -> bool {
     spec.settings().sleep() != TimeSetting::Absent
-        || socket_warning(spec).is_some()
+        || spec.task.is_confined()
         || spec.mode.is_global()
         || !spec.task.placement.affinities.is_empty()
         || spec.task.data_mounts().next().is_some()
@@ -69,6 +76,27 @@ fn socket_warning(spec: &ServiceSpec) -> Option<String> {
         "the confined service {} controls its node through {}; `x-skep.api_socket` gives it one that only reads",
         spec.name, socket.source
     ))
+}
+
+/// Returns a warning for each mount and host entry of a confined service that cannot work.
+fn unreachable_warnings(state: &State, spec: &ServiceSpec) -> Vec<String> {
+    let (name, container) = (&spec.name, &spec.task.container);
+    let Some(mark) = ConfineMark::of(&container.labels) else { return Vec::new() };
+    let mounts = container.mounts.iter().filter(|it| Path::new(&it.source).starts_with("/sys"));
+    let mounts = mounts.filter(|_| spec.task.keeps_node_ids().is_none());
+    let mut warnings = Vec::from_iter(mounts.map(|it| {
+        format!("the confined service {name} cannot mount {}; give it `userns_mode: host`", it.source.escape_debug())
+    }));
+    let is_node = |address: &str| address == "host-gateway" || state.nodes().any(|node| node.status.address == address);
+    for (address, host) in container.hosts.iter().filter_map(|line| line.split_once(char::is_whitespace)) {
+        if mark.reach.is_empty() && is_node(address) {
+            warnings.push(format!(
+                "the confined service {name} cannot reach {}, which is a node; add its address and port to `x-skep.reach`",
+                host.escape_debug()
+            ));
+        }
+    }
+    warnings
 }
 
 /// Returns a warning if automatic rebalancing can move a task away from its data.
