@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::{Extension, Form};
 use maud::{Html, html};
 use serde::Deserialize;
-use skep_proto::model::{Moment, ServiceSpec};
+use skep_proto::model::Moment;
 use skep_proto::pb::followers_client::FollowersClient;
 use skep_proto::pb::{self, ApiRole, Availability, DataChoice, FollowerAction, SpecOutcome, UpdateAction};
 use tonic::Status;
@@ -174,7 +174,7 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
         PageAction::Drain => drain::effects(view, name).await?,
         PageAction::Recover => recovery::effects(view, name).await?,
         PageAction::RollbackStack => rollback::effects(view, name, to).await?,
-        PageAction::Scale => writer_warning(view.service(name).await?),
+        PageAction::Scale => writer_warning(&view.service(name).await?),
         PageAction::Rollback => failed_versions(&history, to)?,
         _ if action.is_for_data() => data_choices(view, name, action == PageAction::UseCopy).await?,
         _ if action.is_for_follower() => follower_fields(view, action, name).await,
@@ -220,8 +220,8 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
 }
 
 /// Warns before a service with one replica and data gets a second one.
-fn writer_warning(service: ServiceSummary) -> Html {
-    let spec = ServiceSpec::try_from(service.spec).ok().filter(|_| service.desired == 1);
+fn writer_warning(service: &ServiceSummary) -> Html {
+    let spec = service.whole_spec().filter(|_| service.desired == 1);
     html! {
         @if let Some(mount) = spec.as_ref().and_then(|spec| spec.task.writable_mounts().next()) {
             .banner.warning { p {

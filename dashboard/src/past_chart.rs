@@ -90,7 +90,7 @@ impl ChartRange<'_> {
             value,
         };
         let latency = ChartMeasure {
-            name: "Latency of 9 in 10, long polls as quick".into(),
+            name: "Latency, 90th percentile".into(),
             top_min: 100,
             unit: latency_text,
             value: latency_ms,

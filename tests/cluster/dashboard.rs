@@ -82,6 +82,33 @@ fn browser_explains_and_changes_a_swarm_within_the_rights_of_its_user() {
     drop(server);
 }
 
+#[test]
+fn browser_finds_what_its_lists_show_and_warns_of_a_second_writer() {
+    if !can_run() || !has_browser() {
+        return;
+    }
+    let swarm = Swarm::new(1, 0);
+    let (machine, browser) = (&swarm.machines[0], Browser::start(&swarm.network));
+    machine.import_busybox("box");
+    machine.skep_with(&["secret", "create", "mailkey", "-"], b"x").ok();
+    let flags = "--name notes --secret mailkey -p 8123:80 --mount src=rows,dst=/data --http *.shop.test:80,tls=off";
+    create(machine, flags, "exec httpd -f");
+    let (_server, link) = serve(&swarm.network, machine);
+    browser.open(&link);
+    browser.see("Stacks");
+    for (page, found) in [
+        ("services?q=8123", "notes"),
+        ("secrets?q=notes", "mailkey"),
+        ("routes?q=http://a.shop.test/cart", "*.shop.test"),
+    ] {
+        browser.open(&format!("{LOCAL}/ui/{page}"));
+        browser.see(found);
+    }
+    browser.open(&format!("{LOCAL}/ui/services/notes"));
+    browser.click("header", "Scale");
+    browser.see("A second replica writes the same files");
+}
+
 /// Ends the warning of a swarm with one manager and snapshots.
 fn fetch_recovery_key(manager: &Machine) {
     wait_for_value("the recovery key", 0, || manager.skep(&["backup-target", "key", "nodes"]).code);

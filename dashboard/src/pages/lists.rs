@@ -61,23 +61,27 @@ fn users(services: &[ServiceSummary], uses: impl Fn(&ServiceSummary) -> bool) ->
     commas(services.iter().filter(|service| uses(service)).map(|service| link("services", &service.spec.name)))
 }
 
+fn uses_object(service: &ServiceSummary, meta: &pb::Meta, spec: &pb::ObjectSpec) -> bool {
+    let is_ingress = matches!(&spec.content, Some(Content::Network(network)) if network.ingress);
+    let mut files = service.container.secrets.iter().chain(&service.container.configs);
+    (is_ingress && service.ports.iter().any(|port| port.mode() == pb::PublishMode::Ingress))
+        || files.any(|file| file.id == meta.id)
+        || service.networks().any(|network| network == id_text(&meta.id))
+}
+
 pub(super) async fn objects(view: &ClusterView<'_>, title: &str, kind: ObjectKind) -> Result<WebPage, Status> {
     let (objects, services) = tokio::try_join!(view.objects(kind), view.services())?;
-    let found = objects.iter().filter(|(_, spec)| view.query.matches(&[&spec.name]));
+    let found = objects.iter().filter(|(meta, spec)| {
+        let mut named = services.iter().filter(|service| view.query.matches(&[&service.spec.name]));
+        view.query.matches(&[&spec.name]) || named.any(|service| uses_object(service, meta, spec))
+    });
     let body = view.query.listing(["Name", "Subnets", "Options", "Used by", "Created"], found, |(meta, spec)| {
         let network =
             if let Some(Content::Network(network)) = &spec.content { network } else { &pb::NetworkContent::default() };
         let flags = [("ingress", network.ingress), ("internal", network.internal), ("attachable", network.attachable)];
         let flags = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name.to_owned());
         let options = network.options.iter().map(|(name, value)| shorten(format!("{name} {value}").trim()));
-        let id = id_text(&meta.id);
-        let users = users(&services, |service| {
-            let mut files = service.container.secrets.iter().chain(&service.container.configs);
-            let is_published = service.ports.iter().any(|port| port.mode() == pb::PublishMode::Ingress);
-            (network.ingress && is_published)
-                || files.any(|file| file.id == meta.id)
-                || service.networks().any(|network| network == id)
-        });
+        let users = users(&services, |service| uses_object(service, meta, spec));
         [
             spec.name.to_html(),
             commas(network.subnets.iter().map(|subnet| &subnet.cidr)),

@@ -1,6 +1,7 @@
 //! The routes, with their certificates and the traffic of their services.
 
 use maud::{Html, html};
+use skep_proto::model::route::wildcard_of;
 use skep_proto::pb::{self, CertificateSource, CertificateState, RouteState};
 use tonic::Status;
 
@@ -22,8 +23,13 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     if list.routes.is_empty() {
         return Ok(WebPage::new("Routes", empty("give a service a domain with `x-skep: {http: shop.example.com}`")));
     }
+    let typed =
+        view.query.q.trim().rsplit("://").next().unwrap_or_default().split(['/', ':']).next().unwrap_or_default();
+    let hosts =
+        Vec::from_iter([typed.to_lowercase()].into_iter().flat_map(|host| [wildcard_of(&host), Some(host)]).flatten());
     let found = list.routes.iter().filter(|entry| {
         view.query.matches(&[&entry.url, &entry.service, state(entry).1])
+            || entry.route.iter().flat_map(pb::HttpRoute::hosts).any(|host| hosts.iter().any(|it| it == host))
             || entry.certificates.iter().any(|it| view.query.matches(&[&it.host]))
     });
     let nodes = view.nodes().await.unwrap_or_default();

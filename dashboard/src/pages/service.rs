@@ -22,8 +22,10 @@ pub(super) const COLUMNS: [&str; 6] = ["Service", "State", "Tasks", "Mode", "Ima
 
 pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let services = view.services().await?;
-    let found =
-        services.iter().filter(|service| view.query.matches(&[&service.spec.name, service.state().1, service.image()]));
+    let found = services.iter().filter(|service| {
+        view.query.matches(&[&service.spec.name, service.state().1, service.image()])
+            || service.ports.iter().any(|port| view.query.matches(&[&format!("{}:{}", port.published, port.target)]))
+    });
     Ok(WebPage::new("Services", view.query.listing(COLUMNS, found, row)))
 }
 
@@ -110,7 +112,10 @@ async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Html {
             ("Ports", ports(service)),
             ("Mounts", commas(mounts)),
             ("Schedule", commas(schedule.map(|schedule| format!("{} {}", schedule.cron, schedule.timezone)))),
-            ("Next run", time(service.job.as_ref().map_or(0, |job| job.next_run_at))),
+            ("Next run", html! {
+                (time(service.job.as_ref().map_or(0, |job| job.next_run_at)))
+                @if let Some(run) = service.blocking_run() { ", but only if run " (run.iteration) " has ended" }
+            }),
             ("Labels", labels(service.spec.labels.iter().filter(|(name, _)| !name.starts_with("com.docker.stack.")))),
         ]))
         (usage.map_or_else(|status| missing(&status), |usage| chart::usage(&[usage])))

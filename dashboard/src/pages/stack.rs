@@ -58,8 +58,11 @@ impl StackSummary {
 
     /// Returns the badge of a stack whose follower is paused.
     fn pause(&self) -> Html {
-        let is_paused = self.follower.iter().flat_map(|it| &it.stacks).any(|entry| entry.pause.is_some());
-        html! { @if is_paused { " " (badge(Badge(Tone::Idle, "Paused"))) } }
+        html! { @if let Some(word) = self.pause_word() { " " (badge(Badge(Tone::Idle, word))) } }
+    }
+
+    fn pause_word(&self) -> Option<&'static str> {
+        self.follower.iter().flat_map(|it| &it.stacks).any(|entry| entry.pause.is_some()).then_some("Paused")
     }
 
     fn state(&self) -> Badge {
@@ -151,8 +154,11 @@ async fn branch(view: &ClusterView<'_>, follower: &pb::Follower) -> Html {
 }
 
 pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
-    let mut stacks: Vec<_> =
-        read(view).await?.into_iter().filter(|(name, stack)| view.query.matches(&[name, stack.state().1])).collect();
+    let mut stacks: Vec<_> = read(view)
+        .await?
+        .into_iter()
+        .filter(|(name, stack)| view.query.matches(&[name, stack.state().1, stack.pause_word().unwrap_or_default()]))
+        .collect();
     stacks.sort_by_cached_key(|(_, stack)| stack.state().0.rank());
     let body = view.query.listing(
         ["Stack", "State", "Tasks", "Services", "Revision", "Commit", "Deployed"],

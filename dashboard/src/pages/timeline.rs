@@ -339,7 +339,7 @@ fn line_list(page: &pb::HistoryPage) -> Html {
                 @let source = page.sources.get(line.source as usize).cloned().unwrap_or_default();
                 div.context[line.is_context] {
                     span { (clock(line.time_ns / MS_NS, true)) " " (task_name(&source.service, source.slot)) "@" (source.node) " " }
-                    (colors::line(&shorten(&String::from_utf8_lossy(&line.data))))
+                    (colors::line(&String::from_utf8_lossy(&line.data)))
                 }
             } } }
         }
