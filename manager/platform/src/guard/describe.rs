@@ -167,7 +167,14 @@ fn part(state: &State, change: &Change) -> Option<AuditRecord> {
             let detail = format!("--issuer {} --claim {}", rule.issuer, rule.claims.join(" --claim "));
             Some(about(format!("token {}", rule.name), None, detail))
         }
-        Change::RemoveApiToken(id) => Some(about(format!("token {}", state.api_token(*id)?.name), None, "removed")),
+        Change::RemoveApiToken(id) => {
+            let name = &state.api_token(*id)?.name;
+            // Only the deploy of a follower has such a token, and cannot go on without it.
+            Some(match name.strip_prefix(skep_proto::model::follow::TOKEN_PREFIX) {
+                Some(stack) => about(format!("stack {stack}"), Some(stack), "build and deploy ended"),
+                None => about(format!("token {name}"), None, "removed"),
+            })
+        }
         _ => None,
     }
 }
