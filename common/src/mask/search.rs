@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use aho_corasick::{AhoCorasick, AhoCorasickKind, MatchKind};
 
+use super::values::SecretReach;
 use super::{SECRET_BYTES_MIN, SecretValues, is_secret_name};
 
 /// The text in place of a secret.
@@ -41,6 +42,8 @@ fn password_after(text: &[u8], start: usize) -> Option<Range<usize>> {
 #[derive(Clone)]
 pub struct SecretMask {
     search: AhoCorasick,
+    /// The reach of each pattern after the first.
+    reaches: Vec<SecretReach>,
     is_partial: bool,
 }
 
@@ -56,14 +59,15 @@ impl SecretMask {
     #[must_use]
     pub fn new(values: &SecretValues) -> Self {
         let mut total = 0;
-        let fitting = values.texts().take_while(|value| {
-            total += value.len();
+        let fitting = Vec::from_iter(values.texts().take_while(|value| {
+            total += value.text.len();
             total <= TOTAL_BYTES_MAX
-        });
+        }));
+        let patterns = [URL_MARK].into_iter().chain(fitting.iter().map(|value| value.text.as_slice()));
         let mut builder = AhoCorasick::builder();
         builder.kind(Some(AhoCorasickKind::ContiguousNFA)).match_kind(MatchKind::LeftmostLongest);
-        let search = builder.build([URL_MARK].into_iter().chain(fitting)).expect("the patterns are small");
-        Self { search, is_partial: total > TOTAL_BYTES_MAX }
+        let search = builder.build(patterns).expect("the patterns are small");
+        Self { search, reaches: fitting.iter().map(|value| value.reach).collect(), is_partial: total > TOTAL_BYTES_MAX }
     }
 
     /// Returns a warning if the mask lacks a part of the secrets.
@@ -78,6 +82,10 @@ impl SecretMask {
     fn places(&self, text: &[u8]) -> Vec<Range<usize>> {
         let place = |found: aho_corasick::Match| match found.pattern().as_usize() {
             0 => password_after(text, found.end()).filter(|place| place.len() >= SECRET_BYTES_MIN),
+            number if self.reaches[number - 1] == SecretReach::WholeLine => {
+                let neighbors = [text[..found.start()].last(), text.get(found.end())];
+                neighbors.into_iter().flatten().all(|byte| b"\r\n".contains(byte)).then(|| found.range())
+            }
             _ => Some(found.start() + name_length(&text[found.range()])..found.end()),
         };
         let mut places = Vec::from_iter(self.search.find_iter(text).filter_map(place));

@@ -110,6 +110,7 @@ fn secrets_in_variables_and_structured_files_are_hidden() {
         assert_eq!(hide(&[variable], file, &format!("bad {secret}.")), "bad <hidden>.", "{variable}{file}");
     }
     assert_eq!(hide(&["MAIL_PASSWORD=sunshine"], "", "MAIL_PASSWORD=sunshine"), "MAIL_PASSWORD=<hidden>");
+    assert_eq!(hide(&[], "sunshine\n", "sunshine\nmore sunshine\nsunshine"), "<hidden>\nmore sunshine\n<hidden>");
 }
 
 #[test]

@@ -30,10 +30,19 @@ const VARIANTS: [&str; 12] =
 pub struct SecretValues(BTreeSet<SecretText>);
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct SecretText {
+pub(super) struct SecretText {
     /// The size of the variable or file that has this text.
     source_bytes: usize,
-    text: Vec<u8>,
+    pub(super) text: Vec<u8>,
+    pub(super) reach: SecretReach,
+}
+
+/// Where a log hides a text.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum SecretReach {
+    Anywhere,
+    /// The text is a plain word, which other lines contain by chance.
+    WholeLine,
 }
 
 impl fmt::Debug for SecretValues {
@@ -45,7 +54,7 @@ impl fmt::Debug for SecretValues {
 impl SecretValues {
     /// Adds one value of any length.
     pub fn add_exactly(&mut self, value: &[u8]) {
-        self.0.insert(SecretText { source_bytes: value.len(), text: value.to_vec() });
+        self.0.insert(SecretText { source_bytes: value.len(), text: value.to_vec(), reach: SecretReach::Anywhere });
     }
 
     /// Adds the secrets in a file: its lines, and the values of its settings.
@@ -80,26 +89,32 @@ impl SecretValues {
     }
 
     /// Returns the texts, those of the smallest variables and files first.
-    pub(super) fn texts(&self) -> impl Iterator<Item = &[u8]> {
-        self.0.iter().map(|value| value.text.as_slice())
+    pub(super) fn texts(&self) -> impl Iterator<Item = &SecretText> {
+        self.0.iter()
     }
 
     fn take(&mut self, found: FoundTexts, source_bytes: usize) {
-        self.0.extend(found.0.into_iter().map(|text| SecretText { source_bytes, text }));
+        self.0.extend(found.0.into_iter().map(|(text, reach)| SecretText { source_bytes, text, reach }));
     }
 }
 
 /// The secrets in one variable or file.
 #[derive(Default)]
-struct FoundTexts(Vec<Vec<u8>>);
+struct FoundTexts(Vec<(Vec<u8>, SecretReach)>);
 
 impl FoundTexts {
     fn add_text(&mut self, text: &[u8]) {
         let readable = str::from_utf8(text).ok();
-        if text.len() >= SECRET_BYTES_MIN && !readable.is_some_and(is_plain) {
-            self.0.push(text.to_vec());
+        if text.len() < SECRET_BYTES_MIN {
+            return;
+        }
+        if readable.is_some_and(is_word) {
+            self.0.push((text.to_vec(), SecretReach::WholeLine));
+        } else if !readable.is_some_and(is_location) {
+            self.0.push((text.to_vec(), SecretReach::Anywhere));
             let quoted = readable.map(|text| Value::from(text).to_string());
-            self.0.extend(quoted.map(|quoted| quoted.as_bytes()[1..quoted.len() - 1].to_vec()));
+            self.0
+                .extend(quoted.map(|quoted| (quoted.as_bytes()[1..quoted.len() - 1].to_vec(), SecretReach::Anywhere)));
         }
     }
 
@@ -164,10 +179,10 @@ impl FoundTexts {
         }
     }
 
-    /// A password that is a plain word is hidden only behind its name.
+    /// A password that is a plain word is also hidden behind its name.
     fn add_password(&mut self, name: &str, value: &str) {
         if value.len() >= SECRET_BYTES_MIN && is_word(value) {
-            self.0.push(format!("{name}={value}").into_bytes());
+            self.0.push((format!("{name}={value}").into_bytes(), SecretReach::Anywhere));
         }
         passwords(value.as_bytes()).for_each(|place| self.add_text(&value.as_bytes()[place]));
         self.add_text(value.as_bytes());
@@ -192,12 +207,12 @@ pub(crate) fn is_secret_name(name: &str) -> bool {
     NAME_ENDS.iter().any(|end| name.ends_with(end))
 }
 
-/// Returns whether ordinary lines of a log contain such a text: a word, a path, or a URL without a login or a key.
-fn is_plain(text: &str) -> bool {
+/// Returns whether a text is a path, or a URL without a login or a key.
+fn is_location(text: &str) -> bool {
     let is_url = text.contains("://") && !text.contains(['@', '?']) && has_plain_words(text);
     let is_path =
         text.contains('/') && (text.starts_with(['/', '.', '%']) || text.contains('.')) && has_plain_words(text);
-    is_word(text) || is_url || (is_path && !text.contains([':', '=', '+', '@']))
+    is_url || (is_path && !text.contains([':', '=', '+', '@']))
 }
 
 /// Returns whether a text is a word such as `postgres`, `createdAt` or `USER_ID`.
