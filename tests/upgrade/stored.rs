@@ -29,7 +29,12 @@ fn compare_answers(machine: &Machine, release: &str, file: &str, must_differ: fn
     assert!(!questions.is_empty());
     for question in questions {
         let (command, expected) = question.split_once('\n').unwrap();
-        let found = machine.skep_during_election(&words(command)).ok();
+        let result = machine.skep_during_election(&words(command));
+        // The fixtures have only one of their nodes, so a search prints its part and fails.
+        let lacks_node =
+            command.contains(" logs ") && result.err.contains("node m2 is down, so its history is missing");
+        assert_eq!(result.code, i32::from(lacks_node), "{result:?}");
+        let found = result.out;
         // The leader adds this target at the rise of the level.
         let is_added = |line: &str| {
             command.starts_with("backup-target ls") && line.starts_with("nodes ") && !expected.contains(line)

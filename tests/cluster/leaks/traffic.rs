@@ -86,8 +86,29 @@ fn internet_reaches_only_the_ports_that_are_meant_for_it() {
     assert_eq!(swarm.machines.iter().map(clear_packets).sum::<u64>(), 0);
     assert_eq!(problem(manager, "port/") + &problem(manager, "swarm/"), "");
 
-    // A port that is open stays open, until its user decides.
-    skep(manager, "service update --publish-add 5432:5432 shop_db").ok();
+    let again = skep(manager, "service update --publish-add 5432:5432 shop_db");
+    assert!(again.code == 0 && again.err.contains("admits only the nodes"), "{again:?}");
+    assert!(!answers(|it| swarm.network.run(it), "203.0.113.11:5432"));
+}
+
+#[test]
+fn port_that_is_open_before_an_upgrade_stays_open_until_its_user_decides() {
+    if !can_run() {
+        return;
+    }
+    let old = crate::upgrade::running::build_last_release();
+    let mut swarm = public_swarm(|machine| machine.binary.clone_from(&old));
+    let file = shop("'5432:5432'");
+    stack(&swarm.machines[0], "deploy", &file).ok();
+    skep(&swarm.machines[0], "service update --publish-add 5432:5432 shop_db").ok();
+    for machine in &mut swarm.machines {
+        machine.stop();
+        machine.binary = crate::support::SKEP.into();
+        machine.start();
+    }
+    let manager = &swarm.machines[0];
+    wait_for("the level", SOON, || (crate::feature_levels::feature_level(manager) > 8).then_some(()));
+    skep(manager, "service update --label-add a=b shop_db").ok();
     stack(manager, "deploy", &file).ok();
     wait_for("the open port", SOON, || answers(|it| swarm.network.run(it), "203.0.113.11:5432").then_some(()));
     let cure = problem(manager, "port/").split('`').nth(1).expect("a command").to_owned();
