@@ -63,6 +63,12 @@ impl ImageFileList {
         stamp(volume, Path::new(path)).is_ok_and(|found| self.versions.iter().any(|it| it.get(path) == Some(&found)))
     }
 
+    /// Databases such as SQLite keep the changes of a file in a log beside it, and change the file itself only later.
+    fn is_changed(&self, volume: &OwnedFd, path: &str) -> bool {
+        let is_written = |log: String| stamp(volume, Path::new(&log)).is_ok() && !self.owns(volume, &log);
+        !self.owns(volume, path) || ["-wal", ".wal"].iter().any(|end| is_written(format!("{path}{end}")))
+    }
+
     fn paths(&self) -> impl DoubleEndedIterator<Item = &String> {
         self.versions.iter().flat_map(FileStamps::keys)
     }
@@ -92,7 +98,7 @@ impl Volumes {
         };
         match &list.image {
             Some(image) if image == source.image => return Ok(ImageFiles::Current),
-            Some(_) if !list.paths().all(|path| list.owns(&volume, path)) => return Ok(ImageFiles::Kept),
+            Some(_) if list.paths().any(|path| list.is_changed(&volume, path)) => return Ok(ImageFiles::Kept),
             _ => {}
         }
         // After a crash, the next mount removes a directory with this name.
@@ -209,6 +215,7 @@ mod tests {
     fn one_changed_or_removed_file_keeps_all() {
         let changed = after(|data| write(data, &[("dep/index", "own")]), &["two"]);
         assert_eq!(changed, (ImageFiles::Kept, "dep/index=own gone/index=v1 shape=a file".to_owned()));
+        assert_eq!(after(|data| write(data, &[("shape-wal", "rows")]), &["two"]).0, ImageFiles::Kept);
         let removed = after(|data| fs::remove_file(data.join("shape")).unwrap(), &["two"]);
         assert_eq!(removed, (ImageFiles::Kept, "dep/index=v1 gone/index=v1".to_owned()));
     }
