@@ -366,5 +366,5 @@ fn newer_keys_are_read_and_a_leading_colon_gets_its_cure() {
     let stack = stack(&web("umask: 0077\nnetworks: {default: {use_service_name_alias: false, aliases: [site]}}"));
     assert_eq!((&stack.task("web").networks[0].aliases[..], stack.notices().len()), (&["site".to_owned()][..], 1));
     let refusal = try_stack(&[("compose.yaml", &web("command: [httpd, -p, :8000]"))]).unwrap_err().to_string();
-    assert!(refusal.contains("put quotes around a value that begins with a colon"), "{refusal}");
+    assert!(refusal.contains("if this colon belongs to a value, put quotes around the value"), "{refusal}");
 }

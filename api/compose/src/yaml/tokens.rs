@@ -49,9 +49,7 @@ impl SyntaxError {
         let advice = match text.as_bytes().get(self.offset) {
             Some(b'\t') => "; replace the tab with spaces",
             Some(b'\\') => "; remove the backslash, or write \\\\ to keep it",
-            Some(b':') if self.message.contains("node content") => {
-                "; put quotes around a value that begins with a colon"
-            }
+            Some(b':') => "; if this colon belongs to a value, put quotes around the value",
             _ => "",
         };
         file.at_line(line).error(format!("this is not valid YAML: {}{advice}", self.message))
