@@ -48,11 +48,10 @@ pub fn is_inner_bridge(name: &str) -> bool {
 
 /// Returns the private addresses among those of one machine, which come with their interfaces.
 ///
-/// The anchor address of a cloud is left out, because no other machine reaches it. It lies in
-/// 10.0.0.0/8, and shares its interface with a public address.
+/// An address on an interface with a public one is left out. Its network belongs to the provider: either other
+/// customers share it, or no other machine reaches it.
 #[must_use]
 pub fn private_addresses(own: &[(&str, IpAddr)]) -> Vec<IpAddr> {
-    let is_public = |name: &str| own.iter().any(|(it, ip)| *it == name && ip.is_ipv4() && !is_private(*ip));
-    let is_anchor = |name: &str, ip: IpAddr| matches!(ip, IpAddr::V4(ip) if ip.octets()[0] == 10) && is_public(name);
-    own.iter().filter(|(name, ip)| is_private(*ip) && !is_anchor(name, *ip)).map(|(_, ip)| *ip).collect()
+    let is_outside = |name: &str| own.iter().any(|(it, ip)| *it == name && ip.is_ipv4() && is_public(*ip));
+    own.iter().filter(|(name, ip)| is_private(*ip) && !is_outside(name)).map(|(_, ip)| *ip).collect()
 }

@@ -82,3 +82,20 @@ fn ports_of_databases_are_private_in_services_and_plain_containers() {
     skep(&manager, "service update --publish-add published=5433,target=5433,clients=private db").ok();
     wait_for_value("the closed port", false, || reaches(&public, 5433));
 }
+
+#[test]
+fn private_port_refuses_a_private_network_that_shares_the_public_interface() {
+    if !can_run() {
+        return;
+    }
+    let network = TestNetwork::new();
+    CommandResult::of(network.run(&["ip", "addr", "add", &format!("{SHARED}/24"), "dev", "br0"])).ok();
+    let manager = machine_at(&network, MANAGER, SHARED);
+    CommandResult::of(manager.run(&["ip", "addr", "add", "192.168.130.11/24", "dev", "eth0"])).ok();
+    let customer = machine_at(&network, "192.168.130.7", "192.168.130.11");
+    skep(&manager, &format!("swarm init --advertise-addr {MANAGER}")).ok();
+    let ports = "-p published=5432,target=80,clients=private -p 8080:80";
+    skep(&manager, &format!("service create --update-monitor 1ms --name db {ports} skep/hello")).ok();
+    wait_for_value("the ports", true, || reaches(&customer, 8080) && reaches(&manager, 5432));
+    assert!(!reaches(&customer, 5432));
+}

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net};
+use skep_common::address::{is_private, private_addresses};
 
 use crate::bridge::{self, GROUP, from_octets, hardware_address};
 use crate::dns::machine_name_servers;
@@ -92,8 +93,19 @@ impl MachineNetwork {
     /// has its databases in the subnets beside it.
     pub(crate) fn surroundings(&self) -> impl Iterator<Item = IpNet> {
         let own = self.used.iter().filter(|(_, used)| matches!(used, RangeUse::Interface(_)));
-        let private = own.map(|(net, _)| net.addr()).filter(|address| skep_common::address::is_private(*address));
+        let private = own.map(|(net, _)| net.addr()).filter(|address| is_private(*address));
         private.map(|address| IpNet::new_assert(address, 16).trunc())
+    }
+
+    /// Returns the private networks on interfaces with a public address. Other customers of the provider may be there.
+    pub(crate) fn foreign_networks(&self) -> Vec<IpNet> {
+        let own = self.used.iter().filter_map(|(net, used)| match used {
+            RangeUse::Interface(name) => Some((name.as_str(), *net)),
+            _ => None,
+        });
+        let trusted = private_addresses(&Vec::from_iter(own.clone().map(|(name, net)| (name, net.addr()))));
+        let foreign = own.filter(|(_, net)| is_private(net.addr()) && !trusted.contains(&net.addr()));
+        foreign.map(|(_, net)| net.trunc()).collect()
     }
 
     /// Returns a warning if the subnet of a network overlaps a range that the machine uses.

@@ -4,7 +4,7 @@
 //! ```text
 //! table inet skep-private {
 //!   chain arriving (hook prerouting, priority mangle) { for requests to this machine, if @ports has the port: goto private }
-//!   chain private { accept the machine itself, its containers, forwarding nodes, inner networks and @nodes; drop }
+//!   chain private { accept the machine itself, its containers, forwarding nodes, @nodes and its own inner networks; drop }
 //! }
 //! ```
 //! A new daemon keeps the elements in the kernel until it knows the ports of the ingress and the nodes.
@@ -25,7 +25,7 @@ use crate::nftables::{
     PROTOCOL, SetSpec, TableFamily, TableId, port_bytes, rule, source,
 };
 use crate::ports::Ports;
-use crate::{NetworkError, Protocol};
+use crate::{MachineNetwork, NetworkError, Protocol};
 
 const PRIVATE: &str = "private";
 
@@ -38,6 +38,7 @@ pub(crate) enum PrivateRule {
     AcceptOwnInterfaces,
     AcceptNetwork(IpNet),
     AcceptNodes(IpVersion),
+    DiscardNetwork(IpNet),
     Discard,
 }
 
@@ -61,16 +62,18 @@ impl PrivateRule {
             Self::AcceptNodes(version) => {
                 rule().version(*version).load(&[source(*version)]).within(nodes(*version)).accept()
             }
+            Self::DiscardNetwork(network) => rule().version(V4).in_subnet(source(V4), *network).discard(),
             Self::Discard => rule().discard(),
         }
     }
 }
 
-fn chains() -> Chains {
+fn chains(machine: &MachineNetwork) -> Chains {
     use PrivateRule::*;
-    let mut private = vec![AcceptLoopback, AcceptOwnInterfaces];
+    let mut private = vec![AcceptLoopback, AcceptOwnInterfaces, AcceptNodes(V4), AcceptNodes(V6)];
+    private.extend(machine.foreign_networks().into_iter().map(DiscardNetwork));
     private.extend(INNER_NETWORKS.map(AcceptNetwork));
-    private.extend([AcceptNodes(V4), AcceptNodes(V6), Discard]);
+    private.push(Discard);
     Chains::from([
         ("arriving".to_owned(), Chain::hooked(PREROUTING, MANGLE, vec![Rule::Private(Dispatch)])),
         (PRIVATE.to_owned(), Chain::plain(private.into_iter().map(Rule::Private).collect())),
@@ -100,7 +103,7 @@ impl Table {
         if self.private_ingress.is_none() {
             wanted.extend(self.read_set(&table, ports()));
         }
-        let chains = if wanted.is_empty() { Chains::new() } else { chains() };
+        let chains = if wanted.is_empty() { Chains::new() } else { chains(&MachineNetwork::read("", &[])?) };
         let mut sets = vec![(ports(), Some(wanted))];
         sets.extend(self.node_sets(|nodes, address| !nodes.observed.contains(address)));
         self.repair_with_sets(&table, &chains, sets)
