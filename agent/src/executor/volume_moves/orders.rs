@@ -40,6 +40,15 @@ pub(in crate::executor) struct VolumeMover {
     pub orders: watch::Sender<Option<pb::VolumeOrders>>,
 }
 
+/// Forgets the orders at the end of their session. The next one would otherwise repeat a step that a user has undone.
+struct SessionOrders<'a>(&'a watch::Sender<Option<pb::VolumeOrders>>);
+
+impl Drop for SessionOrders<'_> {
+    fn drop(&mut self) {
+        self.0.send_replace(None);
+    }
+}
+
 #[derive(Debug)]
 struct MoveWork {
     jobs: BTreeMap<JobKey, CopyJob>,
@@ -68,6 +77,7 @@ impl VolumeMover {
 
     /// Follows the orders on the connection of a session, until the caller drops the future.
     pub(in crate::executor) async fn serve(&self, channel: Channel) -> Infallible {
+        let _session = SessionOrders(&self.orders);
         loop {
             let Err(status) = self.follow(VolumeAgentClient::new(channel.clone())).await;
             tracing::debug!(%status, "the orders for volumes have failed; will try again");
