@@ -1,11 +1,13 @@
 //! The `token` commands, which manage the tokens of the API.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use skep_proto::model::confine::UNCONFINED;
+use skep_proto::model::confine::{ConfineMark, UNCONFINED};
 use skep_proto::model::moment::millis;
+use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Allowance, ApiRights, ApiRole, Moment};
 use skep_proto::pb;
 
@@ -57,7 +59,7 @@ pub(crate) struct NewTokenFlags {
     #[arg(long, value_name = "EXCEPTION", value_delimiter = ',')]
     allow: Vec<Allowance>,
     /// Confine all services and builds of the token: they are nobody on the nodes, and reach no port there
-    /// (default: true for a deployer)
+    /// (default: true for a deployer, unless all its stacks run without that)
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     confine: Option<bool>,
     /// Let the token expire after this time, such as 90d [default: never]
@@ -104,7 +106,11 @@ pub(crate) async fn run(daemon: &Daemon, command: TokenCommand) -> anyhow::Resul
 
 async fn create(daemon: &Daemon, flags: NewTokenFlags) -> anyhow::Result<()> {
     let NewTokenFlags { name, role, stack: stacks, allow_exec: exec, mut allow, confine, expires, quiet, rule } = flags;
-    if confine.unwrap_or(role == ApiRole::Deployer) {
+    let confine = match confine {
+        None if role == ApiRole::Deployer => Some(confines_by_default(daemon, &stacks).await?),
+        chosen => chosen,
+    };
+    if confine == Some(true) {
         allow.push(Allowance::Confined);
     }
     let mut rights = pb::ApiRights::from(&ApiRights { role, stacks, exec, allowed: allow.into_iter().collect() });
@@ -123,6 +129,33 @@ async fn create(daemon: &Daemon, flags: NewTokenFlags) -> anyhow::Result<()> {
         )?;
     }
     Ok(())
+}
+
+/// Returns whether a new deployer is confined, and says what that means for the stacks that run without confinement.
+async fn confines_by_default(daemon: &Daemon, stacks: &[String]) -> anyhow::Result<bool> {
+    let mut running = BTreeSet::new();
+    for spec in crate::stack::list::all_specs(daemon).await? {
+        let mut containers = spec.task.iter().flat_map(|task| &task.container);
+        if let Some(stack) = stack_of(&spec.labels).filter(|it| stacks.is_empty() || stacks.iter().any(|own| own == it))
+            && containers.all(|container| ConfineMark::of(&container.labels).is_none())
+        {
+            running.insert(stack.to_owned());
+        }
+    }
+    if running.is_empty() {
+        return Ok(true);
+    }
+    let (is_confined, names) =
+        (running != BTreeSet::from_iter(stacks.iter().cloned()), Vec::from_iter(running).join(", "));
+    print_to_stderr(&match is_confined {
+        true => format!(
+            "NOTICE: the first deploy with this token confines {names}, and replaces all tasks; --confine=false avoids that"
+        ),
+        false => format!(
+            "NOTICE: this token is not confined, like the running services of {names}; --confine confines them with its first deploy"
+        ),
+    })?;
+    Ok(is_confined)
 }
 
 async fn remove(daemon: &Daemon, word: String) -> anyhow::Result<()> {

@@ -87,7 +87,7 @@ async fn entries(daemon: &Daemon, stack: &str) -> anyhow::Result<Vec<pb::Service
     Ok(collect(daemon.control().list_services(request).await?.into_inner()).await?)
 }
 
-pub(super) async fn all_specs(daemon: &Daemon) -> anyhow::Result<impl Iterator<Item = pb::ServiceSpec>> {
+pub(crate) async fn all_specs(daemon: &Daemon) -> anyhow::Result<impl Iterator<Item = pb::ServiceSpec>> {
     Ok(entries(daemon, "").await?.into_iter().filter_map(|entry| entry.service?.spec))
 }
 
