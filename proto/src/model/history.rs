@@ -50,13 +50,36 @@ impl pb::HistoryUsage {
 }
 
 impl pb::HistoryQuery {
-    /// Returns whether a request has the selected status and path.
+    /// Returns the first digits of each selected status.
+    fn statuses(&self) -> impl Iterator<Item = &str> {
+        self.status.split([',', ' ']).filter(|word| !word.is_empty()).map(|word| word.trim_end_matches(['x', 'X']))
+    }
+
+    /// Returns whether the text that selects statuses is valid.
+    #[must_use]
+    pub fn has_valid_status(&self) -> bool {
+        self.statuses().all(|start| start.len() <= 3 && start.bytes().all(|it| it.is_ascii_digit()))
+    }
+
+    /// Returns whether a selected status is no failure, so that only slow requests have it.
+    #[must_use]
+    pub fn selects_answered_requests(&self) -> bool {
+        self.statuses().any(|start| !start.is_empty() && !start.starts_with('5'))
+    }
+
+    /// Returns whether a request has a selected status, and the selected path. That may follow a method and a host.
     #[must_use]
     pub fn admits(&self, record: &pb::RequestRecord) -> bool {
-        let (status, wanted) = (record.status.to_string(), self.path.trim_end_matches('/'));
-        let is_below =
-            |path: &str| path.strip_prefix(wanted).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-        status.starts_with(self.status.trim_end_matches(['x', 'X']))
+        let status = record.status.to_string();
+        let wanted = self.path.strip_prefix(&format!("{} ", record.method)).unwrap_or(&self.path);
+        let wanted = wanted.split_once("://").map_or(wanted, |(_, rest)| rest);
+        let wanted = wanted.strip_prefix(&record.host).unwrap_or(wanted).trim_matches('/');
+        let is_below = |path: &str| {
+            path.trim_start_matches('/')
+                .strip_prefix(wanted)
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
+        (self.status.is_empty() || self.statuses().any(|start| status.starts_with(start)))
             && (wanted.is_empty()
                 || is_below(&record.path)
                 || is_below(&skep_common::request_path::path_pattern(&record.path)))
@@ -271,5 +294,25 @@ mod tests {
             let selector = pb::HistorySelector { host: host.into(), path: path.into(), ..Default::default() };
             assert_eq!(selector.has_request("", &record), matches, "{host}{path}");
         }
+    }
+
+    #[test]
+    fn filter_of_requests_takes_what_their_table_prints() {
+        let (method, host, path) = ("GET".to_owned(), "shop.test".to_owned(), "/cart/7".to_owned());
+        let record = pb::RequestRecord { method, host, path, status: 503, ..Default::default() };
+        for (status, path, is_admitted) in [
+            ("500,503", "cart", true),
+            ("404, 5xx", "shop.test/cart", true),
+            ("", "GET shop.test/cart/7", true),
+            ("", "https://shop.test/cart/", true),
+            ("", "shop.test", true),
+            ("500,502", "", false),
+            ("", "other.test/cart", false),
+            ("", "car", false),
+        ] {
+            let query = pb::HistoryQuery { status: status.into(), path: path.into(), ..Default::default() };
+            assert_eq!((query.has_valid_status(), query.admits(&record)), (true, is_admitted), "{status} {path}");
+        }
+        assert!(!pb::HistoryQuery { status: "abc".into(), ..Default::default() }.has_valid_status());
     }
 }

@@ -163,12 +163,19 @@ impl History for HistoryService {
 
     async fn list_failed_requests(&self, request: Query) -> Result<Response<Pages>, Status> {
         let (mut plan, _permit) = self.plan(&request, HistoryTopic::Requests)?;
-        let tail = request.get_ref().tail;
+        let (query, tail) = (request.get_ref(), request.get_ref().tail);
+        if !query.has_valid_status() {
+            let why = format!("{:?} is no status; write one such as 502, 5xx or 500,503", query.status);
+            return Err(HistoryError::Invalid(why).into());
+        }
         // A request enters at any node, and belongs to that of its task.
         let only = plan.node.and_then(|id| Some(self.store.read().node(id)?.description.hostname.clone()));
         let wanted = if tail == 0 || only.is_some() { TAIL_MAX } else { tail } as usize;
         plan.question.query.iter_mut().filter(|_| only.is_some()).for_each(|query| query.tail = TAIL_MAX);
         let mut notes = AnswerNotes::default();
+        if query.selects_answered_requests() {
+            notes.warn("a request with a status below 500 is stored only if it was slow".to_owned());
+        }
         // By time, and by the order of arrival.
         let mut found = BTreeMap::new();
         let mut count = 0;
