@@ -148,10 +148,25 @@ impl pb::FollowedStack {
         Some(head.commit.get(..COMMIT_LEN).unwrap_or(&head.commit))
     }
 
-    /// Returns the state in words, with a pause.
+    /// Returns the start of the newest commit of the branch.
+    #[must_use]
+    pub fn newest_commit(&self) -> &str {
+        self.head.as_ref().and_then(|head| head.commit.get(..COMMIT_LEN)).unwrap_or(self.short_commit())
+    }
+
+    /// Returns the author of the newest commit, if the follower has fetched it.
+    #[must_use]
+    pub fn newest_author(&self) -> &str {
+        if self.newest_commit() == self.short_commit() { &self.author } else { "" }
+    }
+
+    /// Returns the state of the newest commit in words, with a pause.
     #[must_use]
     pub fn state_text(&self) -> String {
         let own = match self.state() {
+            _ if self.pause.is_none() && self.newest_commit() != self.short_commit() => {
+                return format!("held back; {} {}", self.short_commit(), self.own_state_text());
+            }
             _ if self.pause.is_none() => return self.own_state_text().to_owned(),
             FollowState::Deployed | FollowState::Replaced => "paused".to_owned(),
             _ => format!("paused, {}", self.own_state_text()),

@@ -45,6 +45,12 @@ pub(super) fn running_commit<'a>(state: &'a State, entry: &'a FollowedStack) -> 
     (commit.len() >= COMMIT_LEN && commit.bytes().all(|it| it.is_ascii_hexdigit())).then_some(commit)
 }
 
+/// Returns the commit of the newest revision whose tasks all services have.
+fn commit_of_tasks<'a>(state: &'a State, stack: &str) -> Option<&'a str> {
+    let runs = |revision: &&pb::StackRevision| state.services_of_stack(stack).all(|it| has_tasks_of(revision, it));
+    Some(&source_of(state, stack, revisions(state, stack).iter().rfind(runs)?.number)?.commit)
+}
+
 /// Returns the time at which the last completed revision of a stack has got its variables.
 pub(super) fn released_at(state: &State, stack: &str) -> u64 {
     let completed = revisions(state, stack).iter().rfind(|it| it.state() == StackState::Completed);
@@ -144,9 +150,22 @@ fn shown_entry(state: &State, follower: &pb::Follower, entry: &FollowedStack, no
     // A variable that no service uses causes no revision.
     let unreleased_variables =
         if seen == FollowState::Deployed { Vec::new() } else { unreleased(state, follower, &entry.stack) };
-    let running_commit = running_commit(state, entry).map(|it| it[..COMMIT_LEN].to_owned()).unwrap_or_default();
+    let has_service_rollback = service_rollback(state, entry).is_some();
+    let running =
+        if has_service_rollback { commit_of_tasks(state, &entry.stack) } else { running_commit(state, entry) };
+    let running_commit = running.and_then(|it| it.get(..COMMIT_LEN)).unwrap_or_default().to_owned();
     let state = seen.into();
-    FollowedStack { state, release: None, head, pause, wait, unreleased_variables, running_commit, ..entry.clone() }
+    FollowedStack {
+        state,
+        release: None,
+        head,
+        pause,
+        wait,
+        unreleased_variables,
+        running_commit,
+        has_service_rollback,
+        ..entry.clone()
+    }
 }
 
 /// Returns a follower as users see it.

@@ -102,8 +102,8 @@ pub(in super::super) fn fields(follower: &pb::Follower, entry: &pb::FollowedStac
     json!({
         "Repository": follower.spec().url,
         "Branch": entry.branch,
-        "Commit": entry.short_commit(),
-        "Author": entry.author,
+        "Commit": entry.newest_commit(),
+        "Author": entry.newest_author(),
         "Runs": entry.running_commit,
         "Deploy": state,
         "LastLook": look,

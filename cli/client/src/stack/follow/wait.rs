@@ -273,7 +273,11 @@ fn failure(entry: &pb::FollowedStack, goal: FollowGoal) -> Option<anyhow::Error>
             let redeploy = way_back(entry);
             let (why, way_out) = match &entry.pause {
                 // After `service rollback`, the services run different commits.
-                Some(pause) if pause.is_rollback && goal != FollowGoal::Head && entry.running_commit.is_empty() => {
+                Some(pause)
+                    if pause.is_rollback
+                        && goal != FollowGoal::Head
+                        && (entry.has_service_rollback || entry.running_commit.is_empty()) =>
+                {
                     let way = format!(
                         "`skep stack rollback --to REVISION {stack}` with a good one from `skep stack history {stack}`, \
                          followed by `skep stack env apply {stack}`, releases them"

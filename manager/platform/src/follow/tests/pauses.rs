@@ -101,7 +101,7 @@ fn decision_of_a_user_outlasts_pushes_and_variables() {
         ("undo key>a c key>a d resume>d e>e", "deployed"),
         ("undo resume look", "replaced by hand"),
         ("undo resume key>a key>a c>c", "deployed"),
-        ("undo key>a resume look key>a", "deployed"),
+        ("undo key>a resume look key>a", "held back; aaaaaaaaaaaa deployed"),
         ("undo key>a redeploy>b c>c", "deployed"),
         ("undo c redeploy>c", "deployed"),
         ("pause c key>b resume>c", "deployed"),
@@ -111,7 +111,7 @@ fn decision_of_a_user_outlasts_pushes_and_variables() {
         ("edit-web undo-web c>c", "deployed"),
         ("key>b", "deployed"),
         ("f>f key>bf", "failed"),
-        ("9>9 key>b look", "deployed"),
+        ("9>9 key>b look", "held back; bbbbbbbbbbbb deployed"),
         ("9>9 key>b redeploy>9", "rolled back"),
         ("hotfix key c>c", "deployed"),
         ("build undo", "paused; cccccccccccc waits"),
@@ -237,4 +237,12 @@ fn change_by_hand_that_a_commit_undoes_is_posted_once() {
     site.world.apply(Vec::from_iter(first));
     let reason = &site.world.state.notify().outbox[0].problem.as_ref().unwrap().reason;
     assert_eq!((reason.as_str(), second), ("shop_web: route customer.test:80, variable DEBUG", None));
+}
+
+#[test]
+fn rollback_of_the_only_service_shows_the_earlier_commit_as_running() {
+    let mut site = with_two_releases();
+    site.undo_service();
+    let entry = site.entry();
+    assert_eq!((entry.running_commit.as_str(), entry.newest_commit()), ("aaaaaaaaaaaa", "bbbbbbbbbbbb"));
 }
