@@ -111,6 +111,8 @@ async function refresh() {
   const headers = { "dashboard-refresh": "1", "if-none-match": version };
   const response = await fetch(url, { headers, signal: AbortSignal.timeout(ANSWER_TIME_MAX_MS) });
   if (response.status === 401) {
+    // The session has ended, so the next answer cannot have the reason.
+    sessionStorage.refusal ||= find("[role=alert]", parse(await response.text()))?.textContent ?? "";
     // A manager forgets its sessions when it restarts.
     return sessionStorage.token && localStorage.sessionKey ? logIn(sessionStorage.token) : location.reload();
   }
@@ -160,6 +162,7 @@ async function submit(form) {
     return location.pathname === "/ui/login" ? location.replace("/") : location.reload();
   }
   const response = await post(form.action, new FormData(form));
+  if (response.status === 413) throw new Error("The value is longer than a variable can be. Store it in a secret.");
   const text = await response.text();
   if (!response.ok) throw new Error(text);
   if (!form.closest("dialog")) return location.assign(find("[data-cancel]", form).href);
@@ -203,7 +206,7 @@ addEventListener("click", async (event) => {
 
 addEventListener("input", ({ target }) => {
   if (target.name === "replicas") find("output", target.form).value = target.value;
-  if (target.matches("select, [data-flag]")) {
+  if (target.matches("select, [data-flag]") && find("output", target.form)) {
     const chosen = [...target.form.querySelectorAll(":checked")];
     find("output", target.form).value = chosen.map((option) => option.dataset.flag ?? "").join("");
   }
@@ -221,6 +224,8 @@ if (find("[data-key]")) {
   localStorage.sessionKey = find("[data-key]").dataset.key;
   location.replace("/");
 }
+if (find("[name=secret]")) find("[role=alert]").textContent ||= sessionStorage.refusal ?? "";
+sessionStorage.removeItem("refusal");
 const answer = new URLSearchParams(location.search);
 if (location.pathname === "/ui/login" && answer.has("state")) {
   returnFromIssuer(answer).catch((error) => (find("[role=alert]").textContent = error.message));

@@ -35,6 +35,7 @@ pub(crate) enum PageAction {
     Run,
     RollbackStack,
     Drain,
+    PauseNode,
     Activate,
     Recover,
     UseCopy,
@@ -82,6 +83,9 @@ impl PageAction {
             Self::Drain => {
                 ("Drain", "node update --availability drain", "The node runs no tasks until you activate it.")
             }
+            Self::PauseNode => {
+                ("Pause", "node update --availability pause", "The node keeps its tasks, and takes no new ones.")
+            }
             Self::Activate => ("Activate", "node update --availability active", "The node takes tasks again."),
             Self::Recover => (
                 "Recover",
@@ -119,11 +123,19 @@ impl PageAction {
     }
 
     fn is_for_node(self) -> bool {
-        matches!(self, Self::Drain | Self::Activate | Self::Recover)
+        matches!(self, Self::Drain | Self::PauseNode | Self::Activate | Self::Recover)
     }
 
     fn is_for_data(self) -> bool {
         matches!(self, Self::UseCopy | Self::StartEmpty)
+    }
+
+    fn is_harmful(self) -> bool {
+        use PageAction::*;
+        !matches!(
+            self,
+            Scale | Pause | Resume | Run | PauseNode | Activate | PauseFollower | ResumeFollower | SetVariable
+        )
     }
 
     fn role(self) -> ApiRole {
@@ -175,24 +187,15 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
         PageAction::Recover => recovery::effects(view, name).await?,
         PageAction::RollbackStack => rollback::effects(view, name, to).await?,
         PageAction::Scale => writer_warning(&view.service(name).await?),
-        PageAction::Rollback => failed_versions(&history, to)?,
+        PageAction::Rollback => {
+            html! { (failed_versions(&history, to)?) (follower_pause(view, &view.service(name).await?).await) }
+        }
         _ if action.is_for_data() => data_choices(view, name, action == PageAction::UseCopy).await?,
         _ if action.is_for_follower() => follower_fields(view, action, name).await,
         _ => Html::default(),
     };
     let versions = history.last().zip(history.iter().find(|record| record.spec_version == to));
     let unit = if action == PageAction::RollbackStack { "revision" } else { "version" };
-    let is_harmful = !matches!(
-        action,
-        PageAction::Scale
-            | PageAction::Pause
-            | PageAction::Resume
-            | PageAction::Run
-            | PageAction::Activate
-            | PageAction::PauseFollower
-            | PageAction::ResumeFollower
-            | PageAction::SetVariable
-    );
     // The follower of previews has no page.
     let back = if name.contains('*') { "/ui/stacks".to_owned() } else { url(section, name) };
     let body = html! {
@@ -213,7 +216,7 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
                 }
             }
             p.bad role="alert" {}
-            .row { a.button.end data-cancel href=(back) { "Cancel" } button.primary.bad[is_harmful] { (label) } }
+            .row { a.button.end data-cancel href=(back) { "Cancel" } button.primary.bad[action.is_harmful()] { (label) } }
         }
     };
     Ok(WebPage { is_static: true, ..WebPage::new(label, body) })
@@ -240,6 +243,14 @@ fn failed_versions(history: &[pb::SpecRecord], to: u64) -> Result<Html, Status> 
         return Err(Status::failed_precondition(format!("version {to} has failed; choose another one in the history")));
     }
     Ok(html! { @for version in failed { p.muted { "Version " (version) " has failed, so it is not offered." } } })
+}
+
+/// Says that the rollback of a service pauses the follower of its stack.
+async fn follower_pause(view: &ClusterView<'_>, service: &ServiceSummary) -> Html {
+    let followers = view.followers().await;
+    let mut entries = followers.iter().flat_map(|it| &it.stacks);
+    let pauses = entries.any(|it| service.stack() == Some(&it.stack) && it.pause.is_none());
+    html! { @if pauses { p { "The follower of its stack then deploys no commit until you resume it." } } }
 }
 
 /// Asks for a variable, or names the job that a cancellation ends.
@@ -334,17 +345,11 @@ async fn call(client: &UserClient, action: PageAction, name: String, form: Actio
             let plan = control.rollback_stack(pb::RollbackStackRequest { name, revision: form.to }).await?.into_inner();
             return Ok(plan.steps.into_iter().map(|step| step.notice).filter(|notice| !notice.is_empty()).collect());
         }
-        PageAction::Drain | PageAction::Activate => {
+        PageAction::Drain | PageAction::PauseNode | PageAction::Activate => {
             if action == PageAction::Drain && form.move_volumes && drain::begin_moves(client, &name).await? {
                 return Ok(vec!["the volumes are moving, and the node is drained when they have arrived".to_owned()]);
             }
-            let node = control.get_node(reference(&name)).await?.into_inner().node.unwrap_or_default();
-            let (version, mut spec) = (node.meta.unwrap_or_default().version, node.spec.unwrap_or_default());
-            spec.set_availability(if action == PageAction::Drain { Availability::Drain } else { Availability::Active });
-            return control
-                .update_node(pb::UpdateNodeRequest { r#ref: name, version, spec: Some(spec) })
-                .await
-                .map(|_| Vec::new());
+            return set_availability(client, name, action).await;
         }
         PageAction::Recover => return recovery::call(client, &name, false).await.map(|plan| plan.gaps),
         PageAction::UseCopy | PageAction::StartEmpty => {
@@ -366,6 +371,18 @@ async fn call(client: &UserClient, action: PageAction, name: String, form: Actio
         }
     };
     Ok(reply?.into_inner().warnings)
+}
+
+async fn set_availability(client: &UserClient, name: String, action: PageAction) -> Result<Vec<String>, Status> {
+    let node = client.control().get_node(reference(&name)).await?.into_inner().node.unwrap_or_default();
+    let (version, mut spec) = (node.meta.unwrap_or_default().version, node.spec.unwrap_or_default());
+    spec.set_availability(match action {
+        PageAction::Drain => Availability::Drain,
+        PageAction::PauseNode => Availability::Pause,
+        _ => Availability::Active,
+    });
+    let request = pb::UpdateNodeRequest { r#ref: name, version, spec: Some(spec) };
+    client.control().update_node(request).await.map(|_| Vec::new())
 }
 
 async fn steer(

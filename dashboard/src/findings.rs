@@ -24,10 +24,14 @@ fn item(view: &ClusterView<'_>, problem: &Finding) -> Html {
     html! {
         li.problem.(problem.tone.class()) {
             (tone_icon(problem.tone))
-            div { h3 { a href=(problem.url) { (problem.title) } } (prose(&problem.reason)) .muted.advice { (prose(&problem.advice)) } }
+            div { h3 { a href=(problem.url) { (problem.title) } } (reason(&problem.reason)) .muted.advice { (prose(&problem.advice)) } }
             .row { @for offer in &problem.offers { (button(view, offer)) } }
         }
     }
+}
+
+fn reason(text: &str) -> Html {
+    html! { @if text.contains('\n') { .output { pre { (text) } } } @else { (prose(text)) } }
 }
 
 fn button(view: &ClusterView<'_>, offer: &Offer) -> Html {

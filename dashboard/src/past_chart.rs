@@ -32,6 +32,8 @@ struct ChartMeasure {
     /// The least top of the scale. It keeps noise flat.
     top_min: u64,
     unit: fn(u64) -> String,
+    /// Whether each value above 0 gets a bar. One step of a long range is too short for the eye.
+    has_bars: bool,
     /// The value of a point, if it has one, and its limit or 0.
     value: fn(&SamplePoint) -> Option<(u64, u64)>,
 }
@@ -66,6 +68,7 @@ fn cpu(name: &str) -> ChartMeasure {
     ChartMeasure {
         name: name.to_owned(),
         top_min: 50_000_000,
+        has_bars: false,
         unit: |nanos| format!("{:.1}%", nanos as f64 / 1e7),
         value,
     }
@@ -75,7 +78,7 @@ fn memory(name: &str) -> ChartMeasure {
     let value = |point: &SamplePoint| {
         (point.peak_memory_bytes > 0).then_some((point.peak_memory_bytes, point.limit_memory_bytes))
     };
-    ChartMeasure { name: name.to_owned(), top_min: 10 << 20, unit: size, value }
+    ChartMeasure { name: name.to_owned(), top_min: 10 << 20, has_bars: false, unit: size, value }
 }
 
 impl ChartRange<'_> {
@@ -86,12 +89,16 @@ impl ChartRange<'_> {
         let count = |name: &str, value| ChartMeasure {
             name: format!("{name} per {per}"),
             top_min: 10,
+            has_bars: false,
             unit: |count| count.to_string(),
             value,
         };
+        let errors =
+            ChartMeasure { has_bars: true, ..count("Errors (5xx)", |point| counted(point, point.server_errors)) };
         let latency = ChartMeasure {
             name: "Latency, 90th percentile".into(),
             top_min: 100,
+            has_bars: false,
             unit: latency_text,
             value: latency_ms,
         };
@@ -100,7 +107,7 @@ impl ChartRange<'_> {
             @if total.points.iter().any(|point| point.requests() > 0) {
                 .grid {
                     (self.chart(&count("Requests", |point| counted(point, point.requests())), &[&total]))
-                    (self.chart(&count("Errors (5xx)", |point| counted(point, point.server_errors)), &[&total]))
+                    (self.chart(&errors, &[&total]))
                     (self.chart(&latency, &[&total]))
                 }
             }
@@ -134,6 +141,12 @@ impl ChartRange<'_> {
             }
         }
         path
+    }
+
+    fn bars(&self, points: &[(u64, u64)], step_ms: u64, top: u64) -> String {
+        let bar =
+            |(at, value): &(u64, u64)| format!("M{} 100v-{}", self.x(at + step_ms / 2), (value * 100 / top).max(4));
+        points.iter().filter(|(_, value)| *value > 0).map(bar).collect()
     }
 
     fn chart(&self, measure: &ChartMeasure, all: &[&pb::SampleSeries]) -> Html {
@@ -170,6 +183,7 @@ impl ChartRange<'_> {
                     @for (place, (series, points, limits)) in curves.iter().enumerate() {
                         g class={ "series" (place) } {
                             path.curve d=(self.path(points, series.step_ms, top)) {}
+                            @if measure.has_bars { path.bars.bad d=(self.bars(points, series.step_ms, top)) {} }
                             @if !limits.is_empty() { path.limit d=(self.path(limits, series.step_ms, top)) {} }
                         }
                     }

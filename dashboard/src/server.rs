@@ -35,6 +35,9 @@ use crate::{actions, assets, issuer, layout, logs, pages, terminal};
 /// Maximum size of a form. A larger one is refused.
 const FORM_BYTES_MAX: usize = 4 << 10;
 
+/// The form of an action has room for the longest variable that Linux accepts, with each byte escaped.
+const ACTION_BYTES_MAX: usize = 400 << 10;
+
 /// The styles are last, because the page of a terminal extends them.
 const POLICY: &str = "default-src 'none'; base-uri 'none'; frame-ancestors 'none'; form-action 'self'; \
                       connect-src 'self'; img-src 'self'; script-src 'self'; style-src 'self'";
@@ -100,7 +103,10 @@ impl Dashboard {
     fn new(daemon: Channel, login: LoginMethod) -> Self {
         let site = Arc::new(Site { daemon, login, sessions: BrowserSessions::default(), cache: ReplyCache::default() });
         let router = Router::new()
-            .route("/ui/actions/{action}/{name}", get(page).post(actions::run))
+            .route(
+                "/ui/actions/{action}/{name}",
+                get(page).post(actions::run).layer(DefaultBodyLimit::max(ACTION_BYTES_MAX)),
+            )
             .route("/ui/sockets/logs", get(logs::open))
             .route("/ui/sockets/terminal/{task}", get(terminal::open))
             .fallback(get(page))

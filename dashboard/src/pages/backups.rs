@@ -5,7 +5,7 @@ use skep_proto::pb;
 use tonic::Status;
 
 use crate::findings;
-use crate::html::{Badge, Paging, Tone, badge, commas, empty, now_ms, size, table, time};
+use crate::html::{Badge, Paging, Tone, badge, commas, empty, now_ms, prose, size, table, time};
 use crate::layout::WebPage;
 use crate::problems;
 use crate::view::ClusterView;
@@ -80,7 +80,12 @@ fn target_row(target: &pb::BackupTarget, volumes: &[pb::VolumeBackup]) -> [Html;
         "" => Badge(Tone::Good, "Active"),
         _ => Badge(Tone::Bad, "Failed"),
     };
-    [target.name.to_html(), target.location.to_html(), badge(state), time_or_never(copy.saved_at)]
+    [
+        target.name.to_html(),
+        target.location.to_html(),
+        html! { (badge(state)) small { (prose(&copy.error)) } },
+        time_or_never(copy.saved_at),
+    ]
 }
 
 fn state(status: &pb::RepositoryStatus) -> Badge {
@@ -101,7 +106,7 @@ fn row(volume: &pb::VolumeBackup, status: &pb::RepositoryStatus, targets: &[pb::
         volume.volume.to_html(),
         volume.node_name.to_html(),
         status.target.to_html(),
-        badge(state(status)),
+        html! { (badge(state(status))) small { (prose(&status.error)) } },
         last_or_first(volume, status.saved_at),
         commas(pace(volume, status, targets)),
         commas(saved.map(|it| size(it.size_bytes))),

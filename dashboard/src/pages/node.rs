@@ -76,8 +76,9 @@ pub(super) async fn show(view: &ClusterView<'_>, id: &str) -> Result<WebPage, St
         (tasks)
     };
     let actions = html! {
-        @if node.status.state() == pb::NodeState::Down { (PageAction::Recover.button(view, &node.id)) }
+        @if node.status.state() == pb::NodeState::Down && !data.is_empty() { (PageAction::Recover.button(view, &node.id)) }
         @if node.spec.availability() != Availability::Active { (PageAction::Activate.button(view, &node.id)) }
+        @if node.spec.availability() == Availability::Active { (PageAction::PauseNode.button(view, &node.id)) }
         @if node.spec.availability() != Availability::Drain { (PageAction::Drain.button(view, &node.id)) }
     };
     let parents = html! { a href="/ui/nodes" { "Nodes" } };

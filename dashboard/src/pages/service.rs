@@ -119,7 +119,7 @@ async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Html {
             ("Labels", labels(service.spec.labels.iter().filter(|(name, _)| !name.starts_with("com.docker.stack.")))),
         ]))
         (usage.map_or_else(|status| missing(&status), |usage| chart::usage(&[usage])))
-        @if let Some(job) = &service.job { h2 { "Runs" } (runs(job)) }
+        @if let Some(job) = &service.job { h2 { "Runs" } (runs(&service.spec.name, job)) }
         (tasks)
         (settings::section(view, service))
         (routes)
@@ -162,10 +162,18 @@ pub(super) async fn update(view: &ClusterView<'_>, service: &ServiceSummary) -> 
     }
 }
 
-fn runs(job: &pb::JobStatus) -> Html {
+fn runs(service: &str, job: &pb::JobStatus) -> Html {
     let rows = job.runs.iter().rev().map(|run| {
         let took = commas(run.ended_at.checked_sub(run.started_at).map(duration));
-        [run.iteration.to_html(), badge(run_state(run)), time(run.started_at), took, prose(&run.message)]
+        let lines =
+            super::timeline::lines_between(service, run.started_at, (run.ended_at != 0).then_some(run.ended_at));
+        [
+            html! { (run.iteration) " " a href=(lines) { "Logs" } },
+            badge(run_state(run)),
+            time(run.started_at),
+            took,
+            prose(&run.message),
+        ]
     });
     table(["Run", "State", "Started", "Duration", "Reason"], rows)
 }

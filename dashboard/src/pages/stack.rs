@@ -7,6 +7,7 @@ use std::ops::Range;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all, try_join_all};
 use maud::{Html, ToHtml, html};
+use skep_proto::model::Allowance;
 use skep_proto::model::confine::stack_word;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb;
@@ -46,19 +47,31 @@ struct StackSummary {
 }
 
 impl StackSummary {
-    /// Returns the badge of a confined stack.
-    fn confinement(&self) -> Html {
+    fn confinement_word(&self) -> &'static str {
         let task = |service: &ServiceSummary| pb::TaskSpec {
             container: Some(service.container.clone()),
             ..service.spec.task.clone().unwrap_or_default()
         };
-        let word = stack_word(self.services.iter().map(task));
+        stack_word(self.services.iter().map(task))
+    }
+
+    /// Returns the badge of a confined stack.
+    fn confinement(&self) -> Html {
+        let word = self.confinement_word();
         html! { @if word != "no" { " " (badge(Badge(Tone::Idle, if word == "yes" { "Confined" } else { "Partly confined" }))) } }
     }
 
     /// Returns the badge of a stack whose follower is paused.
     fn pause(&self) -> Html {
         html! { @if let Some(word) = self.pause_word() { " " (badge(Badge(Tone::Idle, word))) } }
+    }
+
+    fn running_commit(&self) -> &str {
+        match self.follower.iter().flat_map(|it| &it.stacks).next() {
+            Some(entry) if entry.has_service_rollback && entry.running_commit.is_empty() => "several",
+            Some(entry) if !entry.running_commit.is_empty() => &entry.running_commit,
+            _ => self.revisions.last().map_or("", |last| &last.commit),
+        }
     }
 
     fn pause_word(&self) -> Option<&'static str> {
@@ -121,23 +134,30 @@ async fn read(view: &ClusterView<'_>) -> Result<BTreeMap<String, StackSummary>, 
 }
 
 /// Shows the branch that a stack follows, and what has become of its newest commit.
-async fn branch(view: &ClusterView<'_>, follower: &pb::Follower) -> Html {
+async fn branch(view: &ClusterView<'_>, stack: &StackSummary, follower: &pb::Follower) -> Html {
     let Some(entry) = follower.stacks.first() else { return Html::default() };
     let log = view.follower_log(&entry.stack).await.unwrap_or_else(|| entry.log.clone());
     let log = &log[log.ceil_char_boundary(log.len().saturating_sub(LOG_BYTES_MAX))..];
     let is_open = entry.has_failed() || entry.state() == pb::FollowState::Deploying;
-    let commit = html! { code { (entry.short_commit()) } " by " (entry.author) ": " (entry.state_text()) };
+    let commit = html! {
+        code { (entry.newest_commit()) } @if !entry.newest_author().is_empty() { " by " (entry.author) } ": " (entry.state_text())
+    };
     let steering = html! {
         @if let Some(pause) = &entry.pause {
             (pause.reason()) " " (time(pause.at)) " " (PageAction::ResumeFollower.button(view, &pause.name))
         } @else { (PageAction::PauseFollower.button(view, &entry.stack)) }
         @if entry.is_open() || entry.wait.is_some() { " " (PageAction::CancelRelease.button(view, &entry.stack)) }
     };
-    let names = follower.variables().into_keys();
+    let is_confined =
+        view.caller.rights.iter().flat_map(|it| &it.allowed).any(|it| *it == Allowance::Confined.to_string());
+    let may_change = !is_confined || stack.services.is_empty() || stack.confinement_word() == "yes";
     let variables = html! {
-        (commas(names.map(|name| html! { code { (name) } @if entry.unreleased_variables.iter().any(|it| it == name) { " (not released)" } })))
-        " " (PageAction::SetVariable.button(view, &follower.name))
-        @if !follower.variables().is_empty() { " " (PageAction::UnsetVariable.button(view, &follower.name)) }
+        @for (place, name) in follower.variables().into_keys().enumerate() {
+            @if place > 0 { ", " }
+            code { (name) } @if entry.unreleased_variables.iter().any(|it| it == name) { " (not released)" }
+        }
+        @if may_change { " " (PageAction::SetVariable.button(view, &follower.name)) }
+        @if may_change && !follower.variables().is_empty() { " " (PageAction::UnsetVariable.button(view, &follower.name)) }
     };
     facts(&[
         ("Follows", html! { (follower.spec().url) "#" (entry.branch) }),
@@ -174,7 +194,7 @@ pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
                 tasks,
                 stack.services.len().to_html(),
                 commas(last.map(|last| last.number)),
-                commas(last.map(|last| last.commit.as_str())),
+                stack.running_commit().to_html(),
                 time(last.map_or(0, |last| last.created_at)),
             ]
         },
@@ -220,7 +240,7 @@ async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Htm
     found.extend(problems::of_stack(view, name, &stack.revisions).await);
     stack.follower.iter().for_each(|follower| problems::add_follower(&mut found, follower));
     let followed = match &stack.follower {
-        Some(follower) => branch(view, follower).await,
+        Some(follower) => branch(view, stack, follower).await,
         None => Html::default(),
     };
     html! {
@@ -230,7 +250,7 @@ async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Htm
             (facts(&[
                 ("Revision", html! { (last.number) ", deployed " (time(last.created_at)) }),
                 ("Author", last.author.to_html()),
-                ("Commit", last.commit.to_html()),
+                ("Running commit", stack.running_commit().to_html()),
                 ("Message", last.note.to_html()),
             ]))
         }

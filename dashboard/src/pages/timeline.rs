@@ -74,6 +74,12 @@ fn address(query: &PageQuery, since: &str, until: &str) -> String {
     format!("/ui/timeline?{}", Vec::from_iter(set).join("&"))
 }
 
+/// Returns the address of the lines of a service between two times. Without an end, the range reaches the present.
+pub(super) fn lines_between(service: &str, since: u64, until: Option<u64>) -> String {
+    let until = until.map(|at| (at + LOG_DELAY_MS).to_string()).unwrap_or_default();
+    address(&PageQuery { of: service.to_owned(), ..Default::default() }, &since.to_string(), &until) + "#lines"
+}
+
 /// Returns all pages of an answer as one.
 async fn whole(
     limit: Duration,
@@ -172,6 +178,7 @@ async fn logs(view: &ClusterView<'_>, query: &pb::HistoryQuery) -> Html {
         #logs {
             h2 #requests { "Failed and slow requests " small { "each with a link to the lines of its task" } }
             (warnings([&requests, &lines]))
+            (request_filter(&view.query))
             (part(&requests, |page| request_table(&view.query, (query.since, query.until), &page.requests)))
             h2 #lines { "Lines " small { "the newest " (LINES_MAX) @if !view.query.task.is_empty() { " of one task" } } }
             (search_bar(&view.query))
@@ -239,10 +246,20 @@ fn toolbar(query: &PageQuery, range: &ChartRange<'_>, [names, nodes]: &[Vec<Stri
             datalist #nodes { @for name in nodes { option value=(name) {} } }
             @for (name, label, written, at) in [("since", "From", &query.since, range.since), ("until", "Until", &query.until, range.until)] {
                 input type="hidden" name=(name) value=(written);
-                input type="datetime-local" data-sets=(name) data-at=(at) aria-label=(label);
+                label.row { small { (label) } input type="datetime-local" data-sets=(name) data-at=(at); }
             }
             button { "Show" }
             .row.end { @for preset in PRESETS { a.button href=(address(query, preset, "")) { (preset) } } }
+        }
+    }
+}
+
+fn request_filter(query: &PageQuery) -> Html {
+    html! {
+        .row.toolbar {
+            input name="status" form="selection" value=(query.status) placeholder="Status, such as 5xx" aria-label="Status";
+            input name="path" form="selection" value=(query.path) placeholder="Path" aria-label="Path";
+            button form="selection" formaction="/ui/timeline#requests" { "Filter" }
         }
     }
 }
@@ -318,12 +335,7 @@ fn request_table(query: &PageQuery, (since, until): (u64, u64), requests: &[pb::
     let page = |skip: u32| format!("{}&skip={skip}#requests", address(query, &since.to_string(), &until.to_string()));
     let (shown, next) = (requests.iter().rev().skip(query.skip as usize), query.skip.saturating_add(ROWS_MAX));
     html! {
-        .row.toolbar {
-            input name="status" form="selection" value=(query.status) placeholder="Status, such as 5xx" aria-label="Status";
-            input name="path" form="selection" value=(query.path) placeholder="Path" aria-label="Path";
-            button form="selection" formaction="/ui/timeline#requests" { "Filter" }
-            small.end { @if requests.len() >= TAIL_MAX as usize { "the newest " } (requests.len()) " requests, " (errors) " with 5xx" }
-        }
+        p.muted { @if requests.len() >= TAIL_MAX as usize { "the newest " } (requests.len()) " requests, " (errors) " with 5xx" }
         .bounded { (table(columns, shown.take(ROWS_MAX as usize).map(row))) }
         .row {
             @if query.skip > 0 { a.button href=(page(query.skip.saturating_sub(ROWS_MAX))) { "Newer" } }

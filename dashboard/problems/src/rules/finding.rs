@@ -40,7 +40,7 @@ pub struct Finding {
     pub title: String,
     /// The page of the object.
     pub url: String,
-    /// Why it is wrong.
+    /// Why it is wrong. The output of a program has several lines.
     pub reason: String,
     /// What to do.
     pub advice: String,
@@ -84,7 +84,7 @@ impl Finding {
             id: self.id,
             severity: severity.into(),
             title: shorten(&self.title),
-            reason: shorten(&self.reason),
+            reason: shorten(&self.reason.replace('\n', " | ")),
             advice: shorten(&self.advice),
             may_pass: self.may_pass,
         }

@@ -163,7 +163,7 @@ fn of_commit(entry: &pb::FollowedStack) -> Option<Finding> {
 
 /// Returns the error of a command, and then the end of its other output.
 fn reason_of(log: &str) -> String {
-    let errors = Vec::from_iter(log.lines().filter_map(|line| line.strip_prefix(ERROR_PREFIX))).join(" | ");
+    let errors = Vec::from_iter(log.lines().filter_map(|line| line.strip_prefix(ERROR_PREFIX))).join("\n");
     let mut parts = Vec::from_iter(Some(shorten(&errors, REASON_BYTES_MAX)).filter(|it| !it.is_empty()));
     let (place, mut size) = (parts.len(), errors.len());
     for line in log.lines().rev().filter(|line| !line.is_empty() && !line.starts_with(ERROR_PREFIX)) {
@@ -173,7 +173,7 @@ fn reason_of(log: &str) -> String {
         }
         parts.insert(place, shorten(line, REASON_BYTES_MAX));
     }
-    parts.join(" | ")
+    parts.join("\n")
 }
 
 #[cfg(test)]
@@ -182,7 +182,7 @@ mod tests {
 
     #[test]
     fn reason_begins_with_the_cause() {
-        assert_eq!(reason_of("one\n\ntwo\nskep: failed\nskep: why"), "failed | why | one | two");
+        assert_eq!(reason_of("one\n\ntwo\nskep: failed\nskep: why"), "failed\nwhy\none\ntwo");
     }
 
     #[test]
