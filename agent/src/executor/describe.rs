@@ -72,6 +72,7 @@ pub fn describe(machine_facts: &MachineFacts) -> NodeDescription {
             memory_bytes: whole.min(limit),
             pids: 0,
         },
+        own_memory_bytes: whole.min(limit).saturating_sub(skep_runtime::cgroup::container_bytes(whole)),
         ..NodeDescription::default()
     }
 }
@@ -119,5 +120,13 @@ mod tests {
             describe(&MachineFacts { meminfo: "MemTotal: lots".into(), ..machine_facts("max") }).resources.memory_bytes,
             0
         );
+    }
+
+    #[test]
+    fn tasks_can_reserve_only_the_memory_that_containers_get() {
+        for (limit, mebibytes) in [("max", 772), ("524288000", 500)] {
+            let facts = MachineFacts { meminfo: "MemTotal: 1024000 kB".into(), ..machine_facts(limit) };
+            assert_eq!(describe(&facts).task_resources().memory_bytes >> 20, mebibytes, "{limit}");
+        }
     }
 }

@@ -213,7 +213,7 @@ fn movable<'a>(state: &State, tasks: &[&'a Task]) -> Option<&'a Task> {
 
 /// Returns how many more tasks of the service fit on the node.
 fn room(state: &State, service: &Service, node: &Node, neighbors: &[ResolvedAffinity<'_>]) -> u64 {
-    let (revision, usage, has) = (service.current(), state.usage(node.id), &node.description.resources);
+    let (revision, usage, has) = (service.current(), state.usage(node.id), node.description.task_resources());
     let (needs, placement) = (&revision.task.reservations, &revision.task.placement);
     let ports = State::host_ports(&revision.ports);
     let is_suitable = node.accepts_tasks()

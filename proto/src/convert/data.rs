@@ -40,6 +40,7 @@ impl From<pb::DataMarks> for DataMarks {
         Self {
             sources,
             named_after: named_after.collect(),
+            covered: part.covered,
             deleted: part.deleted.into_iter().filter_map(DataId::new).collect(),
             kept_for,
             hands_over: part.hands_over,
@@ -57,6 +58,7 @@ impl From<&DataMarks> for pb::DataMarks {
         Self {
             sources,
             named_after: part.named_after.iter().map(|(replica, id)| (replica.clone(), id.to_string())).collect(),
+            covered: part.covered.clone(),
             deleted: part.deleted.iter().map(|id| id.get()).collect(),
             kept_for,
             hands_over: part.hands_over,

@@ -133,6 +133,7 @@ impl From<pb::NodeDescription> for NodeDescription {
             data: part.data.unwrap_or_default().into(),
             used_ranges: part.used_ranges.iter().take(USED_RANGES_MAX).filter_map(|text| text.parse().ok()).collect(),
             boot: part.boot.chars().filter(char::is_ascii_alphanumeric).take(64).collect(),
+            own_memory_bytes: part.own_memory_bytes,
             public_addresses: part
                 .own_addresses
                 .map(|own| own.public.iter().take(PUBLIC_ADDRESSES_MAX).filter_map(|text| text.parse().ok()).collect()),
@@ -158,6 +159,7 @@ impl From<&NodeDescription> for pb::NodeDescription {
             data: (part.data != NodeData::default()).then(|| (&part.data).into()),
             used_ranges: part.used_ranges.iter().take(USED_RANGES_MAX).map(ToString::to_string).collect(),
             boot: part.boot.clone(),
+            own_memory_bytes: part.own_memory_bytes,
             own_addresses: part.public_addresses.as_ref().map(|all| pb::OwnAddresses {
                 public: all.iter().take(PUBLIC_ADDRESSES_MAX).map(ToString::to_string).collect(),
             }),
@@ -236,6 +238,7 @@ mod tests {
                 used_ranges: vec!["10.0.0.0/22".parse().unwrap()],
                 public_addresses: Some(vec![[203, 0, 113, 1].into()]),
                 boot: "b1".to_owned(),
+                own_memory_bytes: 5,
                 ..NodeDescription::default()
             },
             status: NodeStatus {

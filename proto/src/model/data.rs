@@ -109,6 +109,10 @@ impl NodeData {
         }
         let mut replica_bytes = 0;
         self.marks.named_after.retain(|replica, _| fits(&mut replica_bytes, replica));
+        let mut covered_bytes = 0;
+        self.marks
+            .covered
+            .retain(|it| fits(&mut covered_bytes, &[&it.task, &it.target, it.newer(), it.changed()].concat()));
         self.marks.deleted.drain(..self.marks.deleted.len().saturating_sub(DELETED_MAX));
         self.marks.kept_for = self.marks.kept_for.iter().copied().take(bytes_max / 64).collect();
         self.marks.given_up = std::mem::take(&mut self.marks.given_up).into_iter().take(DELETED_MAX).collect();

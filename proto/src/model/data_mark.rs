@@ -57,6 +57,8 @@ pub struct DataMarks {
     pub first_writes: Option<Box<pb::FirstWrites>>,
     /// For each replica with data, by its [`replica_key`], the task whose hostname it keeps.
     pub named_after: BTreeMap<String, TaskId>,
+    /// The volumes of tasks that cover files of their images or projects.
+    pub covered: Vec<pb::CoveredFiles>,
 }
 
 /// Returns the name of a replica on its node. `slot` is 0 in a global service.

@@ -167,6 +167,8 @@ pub struct NodeDescription {
     pub public_addresses: Option<Vec<IpAddr>>,
     /// A word that changes with each boot of the machine. Empty if it is unknown.
     pub boot: String,
+    /// The part of the memory that containers cannot get.
+    pub own_memory_bytes: u64,
 }
 
 impl NodeDescription {
@@ -175,8 +177,16 @@ impl NodeDescription {
         if level < FeatureLevel::NEWEST {
             self.public_addresses = None;
             self.boot.clear();
+            self.own_memory_bytes = 0;
             self.data.marks.named_after.clear();
+            self.data.marks.covered.clear();
         }
+    }
+
+    /// Returns the resources that tasks can reserve.
+    #[must_use]
+    pub fn task_resources(&self) -> Resources {
+        Resources { memory_bytes: self.resources.memory_bytes.saturating_sub(self.own_memory_bytes), ..self.resources }
     }
 
     /// Returns the newest feature level that the node understands.

@@ -18,15 +18,20 @@ pub(crate) fn limits(group: &ControlGroup, read: impl Fn(&str) -> String) -> Vec
         && group.has("memory")
         && !read(file).trim().parse().is_ok_and(|bytes: u64| bytes <= total)
     {
-        let share = total.saturating_sub(NODE_BYTES + spare_bytes(total)).max(total / 2);
         // A limit below the present use would kill the containers of a full machine at once.
         let present = held_bytes(group.version, &read("memory.stat")) + spare_bytes(total);
-        settings.push(Setting::optional(file, share.max(present)));
+        settings.push(Setting::optional(file, container_bytes(total).max(present)));
     }
     if group.has("pids") && read("pids.max").trim() == "max" {
         settings.extend(machine_processes(&read).map(|all| Setting::optional("pids.max", all / 4 * 3)));
     }
     settings
+}
+
+/// Returns the memory that all containers together get on a machine.
+#[must_use]
+pub fn container_bytes(total: u64) -> u64 {
+    total.saturating_sub(NODE_BYTES + spare_bytes(total)).max(total / 2)
 }
 
 /// Returns the most processes of one container, or of all builds. The other containers can then still fork.

@@ -73,6 +73,7 @@ pub use group::{
 };
 pub use hierarchy::{Hierarchy, Version, find_hierarchies};
 pub use limits::Limits;
+pub use machine::container_bytes;
 pub(crate) use sys::memory_kills;
 pub use sys::{
     DeviceProgram, available_list, block_devices, children, create, end_all, ensure_mounted, ensure_parent, freeze,

@@ -43,7 +43,7 @@ impl State {
         }
         let entry = self.nodes.entry(id).or_default();
         entry.accepts_tasks = node.as_ref().is_some_and(|node| node.accepts_tasks());
-        entry.resources = node.as_ref().map(|node| node.description.resources).unwrap_or_default();
+        entry.resources = node.as_ref().map(|node| node.description.task_resources()).unwrap_or_default();
         entry.class = node.as_deref().map(NodeClass::of).unwrap_or_default();
         if entry.accepts_tasks {
             self.unavailable.remove(&id);

@@ -54,7 +54,7 @@ pub(super) struct NodeEntry {
     /// Whether the node exists and accepts new tasks. Cached here to avoid a node lookup for each
     /// placement.
     pub(super) accepts_tasks: bool,
-    /// The node's total CPU and memory, and its class. They are cached for the same reason.
+    /// The CPU and memory that the node has for tasks, and its class. They are cached for the same reason.
     pub(super) resources: Resources,
     pub(super) class: NodeClass,
     pub(super) tasks: BTreeSet<Handle>,
@@ -75,7 +75,7 @@ pub struct NodeCapacity<'a> {
     pub node: &'a Node,
     /// Whether the node accepts new tasks.
     pub accepts_tasks: bool,
-    /// The node's total CPU and memory.
+    /// The CPU and memory that the node has for tasks.
     pub resources: Resources,
     /// The class of the node.
     pub class: NodeClass,

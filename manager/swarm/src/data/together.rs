@@ -31,7 +31,7 @@ impl DataView<'_> {
         let present = usage.by_service.get(&self.id).copied().unwrap_or(0);
         let missing = u64::from(replicas.saturating_sub(present));
         let free_cpus = node.description.resources.nano_cpus.saturating_sub(usage.nano_cpus);
-        let free_memory = node.description.resources.memory_bytes.saturating_sub(usage.memory_bytes);
+        let free_memory = node.description.task_resources().memory_bytes.saturating_sub(usage.memory_bytes);
         let each = &self.task.reservations;
         free_cpus >= each.nano_cpus.saturating_mul(missing) && free_memory >= each.memory_bytes.saturating_mul(missing)
     }

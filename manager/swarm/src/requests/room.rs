@@ -68,7 +68,7 @@ pub fn check_slots(
     companions: &BTreeSet<ServiceId>,
 ) -> Result<(), String> {
     let host = &target.description.hostname;
-    let total = target.description.resources;
+    let total = target.description.task_resources();
     let mut used = state.usage(target.id).clone();
     for service in slots.iter().filter_map(|(id, _)| state.service(*id)) {
         let name = &service.spec.name;

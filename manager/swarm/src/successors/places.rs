@@ -150,7 +150,7 @@ pub(crate) fn fits_in_place_of(view: &PlannerView<'_>, new: &Task, old: &Task) -
 /// Returns whether a task of the revision `wanted` fits on the node. If `held` is set, the
 /// resources of one task of the revision `held` count as free.
 pub(crate) fn fits(view: &PlannerView<'_>, node: &Node, wanted: &Revision, held: Option<&Revision>) -> bool {
-    let (usage, has) = (view.state.usage(node.id), &node.description.resources);
+    let (usage, has) = (view.state.usage(node.id), node.description.task_resources());
     let (needs, gives) = (&wanted.task.reservations, held.map(|held| held.task.reservations).unwrap_or_default());
     let fits = |has: u64, used: u64, gives: u64, needs: u64| {
         needs == 0 || has.saturating_sub(used.saturating_sub(gives)) >= needs
