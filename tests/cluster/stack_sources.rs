@@ -372,11 +372,65 @@ fn project_files_arrive_without_the_read_only_option() {
     let own = "chown 7 /init.sql; echo more 2>&- >>/init.sql || stat -c %u /init.sql";
     expect_output(&swarm, "shop_app", own, "7");
     user.shell("echo two | tee plugins/a init.sql >acme.json");
-    has(&user.skep("stack deploy shop").err, "./plugins stays in the volume");
-    expect_output(&swarm, "shop_app", show, "two one key");
+    has(&user.skep("stack deploy shop").err, "./acme.json stays in the volume");
+    expect_output(&swarm, "shop_app", show, "two two key");
     user.mount("./init.sql:/init.sql:ro, ./plugins:/plugins:ro, ./acme.json:/acme.json");
     user.skep("stack deploy shop").ok();
     expect_output(&swarm, "shop_app", show, "two two key");
+}
+
+#[test]
+fn writable_project_folder_follows_each_deploy_and_a_folder_that_git_ignores_stays() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm(0);
+    let user = Checkout::new(&swarm, "user", "--role deployer --stack shop");
+    let service = format!("{{image: busybox, {IDLE}, volumes: [./src:/code, ./media:/media]}}");
+    user.write("compose.yaml", &format!("services:\n  app: {service}"));
+    user.shell(
+        "git init -q; mkdir src media; echo 'media/*' >.gitignore; touch media/.gitkeep; git add -f media/.gitkeep",
+    );
+    let release = |version: &str| {
+        user.shell(&format!("echo {version} | tee src/main src/settings >media/photo"));
+        let deploy = user.skep("stack deploy shop");
+        let warnings = deploy.err.clone();
+        deploy.ok();
+        warnings
+    };
+    let show = "echo $(cat /code/main /code/own /media/photo)";
+    release("v1");
+    expect_output(&swarm, "shop_app", &format!("echo own >/code/own; {show}"), "v1 own v1");
+    release("v2");
+    assert_eq!(release("v3"), "");
+    expect_output(&swarm, "shop_app", show, "v3 own v1");
+    user.skep("stack rollback shop").ok();
+    expect_output(&swarm, "shop_app", &format!("echo mine >/code/settings; {show}"), "v2 own v1");
+    for version in ["v4", "v5"] {
+        has(&release(version), "keeps the old files at /code, because a task has changed /code/settings");
+    }
+    has(&user.skep("problems").out, "shop_app runs with old files");
+    expect_output(&swarm, "shop_app", &format!("rm -f /code/settings; {show}"), "v2 own v1");
+    assert_eq!(release("v6"), "");
+    expect_output(&swarm, "shop_app", show, "v6 own v1");
+}
+
+#[test]
+fn new_deployer_leaves_a_running_stack_unconfined_and_says_so() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm(0);
+    let (manager, admin) = (&swarm.machines[0], Checkout::new(&swarm, "admin", "--role admin"));
+    admin.mount("");
+    admin.skep("stack deploy shop").ok();
+    let both = manager.skep(&["token", "create", "--role", "deployer", "--stack", "shop,blog", "both"]);
+    has(&both.err, "the first deploy with this token confines shop");
+    let own = manager.skep(&["token", "create", "--role", "deployer", "--stack", "shop", "own"]);
+    has(&own.err, "--confine confines them");
+    let user = Checkout::new(&swarm, "user", "--role deployer --stack shop");
+    user.mount("");
+    has(&user.skep("stack deploy shop").ok(), "Stack shop is unchanged");
 }
 
 #[test]

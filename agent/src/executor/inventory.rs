@@ -28,7 +28,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use skep_common::kept_volume::{KEPT_PATH, KEPT_SERVICE, KEPT_SERVICE_ID, KEPT_SLOT, KEPT_USED_AT};
 use skep_engine::container::{ContainerState, Containers};
-use skep_engine::volume::{ANONYMOUS, BoundCopy, Volume};
+use skep_engine::volume::{ANONYMOUS, BoundCopy, CoveredMount, Volume};
 use skep_proto::model::data::{
     DATA_BYTES_MAX, image_volume_path, image_volume_source, is_disposable, is_path, source_text,
 };
@@ -205,6 +205,10 @@ impl Inventory {
     }
 }
 
+fn covered_files(CoveredMount { task, target, newer, changed }: CoveredMount) -> pb::CoveredFiles {
+    pb::CoveredFiles { task, target, newer, changed }
+}
+
 impl InventoryState {
     fn read(&self, round: Option<usize>) -> NodeData {
         self.containers.volumes().follow_disk();
@@ -219,6 +223,7 @@ impl InventoryState {
         data.marks.deleted.clone_from(&bindings.deleted);
         data.marks.given_up.clone_from(&bindings.given_up);
         data.marks.named_after = super::hostnames::of_bound_replicas(&bindings);
+        data.marks.covered = bindings.covered.iter().cloned().map(covered_files).collect();
         if let Some(round) = round {
             self.skip_idle(&mut volumes, &bound, round, &mut data);
         }

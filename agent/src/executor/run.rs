@@ -1,6 +1,7 @@
 //! An executor that runs tasks as containers of the engine.
 
 mod calls;
+mod covered_files;
 mod hostnames;
 mod image_volumes;
 mod images;
@@ -333,6 +334,7 @@ impl Executor for RuntimeExecutor {
 
     async fn run_pre_start_steps(&self, task: TaskId) -> Result<(), ExecError> {
         Box::pin(self.take_image_volumes(task)).await?;
+        Box::pin(self.follow_project(task)).await?;
         self.inventory.before_start(task).await?;
         self.run_steps(task).await
     }
@@ -371,6 +373,7 @@ impl Executor for RuntimeExecutor {
                     return Err(self.fail(task, reason).await);
                 }
                 self.networks.open_ports(task).await;
+                Box::pin(self.compare_named_volumes(task)).await;
                 Ok(())
             }
             Err(reason) => Err(self.fail(task, reason).await),

@@ -23,6 +23,14 @@ pub(crate) fn is_tracked(file: &Path) -> bool {
     git.stdin(Stdio::null()).output().is_ok_and(|output| output.status.success())
 }
 
+/// Returns whether git ignores all files in a folder, except hidden ones such as `.gitkeep`. Without a repository or the
+/// program `git`, it does not.
+pub(crate) fn ignores_files_in(folder: &Path) -> bool {
+    let mut git = Command::new("git");
+    git.args(["ls-files", "--cached", "--others", "--exclude-standard", "--", ".", ":(exclude,glob)**/.*"]);
+    git.current_dir(folder).stdin(Stdio::null()).output().is_ok_and(|it| it.status.success() && it.stdout.is_empty())
+}
+
 fn commit_in(status: &str) -> Option<String> {
     let commit = status.lines().find_map(|line| line.strip_prefix("# branch.oid "))?.get(..COMMIT_LEN)?;
     let is_dirty = status.lines().any(|line| !line.starts_with('#'));

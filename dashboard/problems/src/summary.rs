@@ -60,6 +60,8 @@ pub struct ServiceSummary {
     pub warnings: Vec<String>,
     /// The notices about files that its tasks have left.
     pub left_files: Vec<String>,
+    /// The notices about volumes that keep the files of an earlier release.
+    pub old_files: Vec<String>,
     /// Its crashes, kills and refused connections.
     pub symptoms: Vec<pb::Symptom>,
 }
@@ -80,6 +82,7 @@ impl From<pb::ServiceEntry> for ServiceSummary {
             desired: run.unwrap_or(entry.desired),
             warnings: entry.warnings,
             left_files: entry.left_files,
+            old_files: entry.old_files,
             symptoms: entry.symptoms,
             is_done: false,
             is_asleep: entry.is_asleep,

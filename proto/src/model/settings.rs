@@ -21,6 +21,9 @@ pub const ONE_COPY_LABEL: &str = "skep.one-copy";
 /// The label of each service that a follower has deployed as a preview. A rollback restores it with the spec.
 pub const PREVIEW_LABEL: &str = "skep.stack.preview-of";
 
+/// The label with the digest that a database has kept, although its tag has a newer image.
+pub const KEPT_IMAGE_LABEL: &str = "skep.stack.kept-image";
+
 /// A typed view of the labels of a service.
 #[derive(Clone, Copy, Debug)]
 pub struct ServiceSettings<'a>(&'a BTreeMap<String, String>);
@@ -150,6 +153,12 @@ impl<'a> ServiceSettings<'a> {
     #[must_use]
     pub fn is_preview(self) -> bool {
         self.text(PREVIEW_LABEL).is_some()
+    }
+
+    /// Returns the digest in [`KEPT_IMAGE_LABEL`].
+    #[must_use]
+    pub fn kept_image(self) -> Option<&'a str> {
+        self.0.get(KEPT_IMAGE_LABEL).map(String::as_str)
     }
 
     /// Returns the name of the image as the Compose file has it.

@@ -57,7 +57,7 @@ pub(crate) mod walk;
 pub use error::FilesError;
 pub use member::{NewMember, NewMemberKind};
 pub use model::{ContainerFiles, PathChange, PathStat, WriteOptions};
-pub use operations::{copy_from_image, move_content, prepare_directory};
+pub use operations::{copy_from_image, look_into_image, move_content, prepare_directory};
 pub use size::size_bytes;
 pub use skep_wire::bodies::ChangeKind;
 pub use transfer::{OwnerRanges, ReceivedTree, TransferMeter, measure_tree, receive_tree, send_tree, send_tree_of};

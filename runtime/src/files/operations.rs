@@ -218,6 +218,30 @@ fn check_writable(root: BorrowedFd<'_>, path: &str, target: &FileHandle) -> Resu
     Err(FilesError::ReadOnly { path: path.to_owned(), what: if is_root { "root filesystem" } else { "mount" } })
 }
 
+/// Finds a directory of an image. It stays mounted as long as the view exists.
+fn image_directory(layers: &[PathBuf], path: &str) -> Result<Option<(RootView, FileHandle)>, FilesError> {
+    if layers.is_empty() {
+        return Ok(None);
+    }
+    let view = RootView::of_layers(layers.to_vec(), &[])?;
+    match find_target(view.root(), path) {
+        Err(FilesError::NotFound { .. }) => Ok(None),
+        found => found.map(|it| it.is_dir().then_some((view, it))),
+    }
+}
+
+/// Calls `look` with the directory `path` of an image. Returns `None` if the image has no such directory.
+///
+/// # Errors
+/// If the image cannot be read.
+pub fn look_into_image<T>(
+    layers: &[PathBuf],
+    path: &str,
+    look: impl FnOnce(&OwnedFd) -> T,
+) -> Result<Option<T>, FilesError> {
+    Ok(image_directory(layers, path)?.map(|(_view, directory)| look(&directory.fd)))
+}
+
 /// Copies the directory `path` of an image, with its attributes, to the directory `target`. Links
 /// are resolved as in a container. Returns false and changes nothing if the image has no such
 /// directory.
@@ -226,17 +250,7 @@ fn check_writable(root: BorrowedFd<'_>, path: &str, target: &FileHandle) -> Resu
 /// If `target` is not empty, or if a file cannot be read or written. Some files may then exist in
 /// `target`.
 pub fn copy_from_image(layers: &[PathBuf], path: &str, target: &Path) -> Result<bool, FilesError> {
-    if layers.is_empty() {
-        return Ok(false);
-    }
-    let view = RootView::of_layers(layers.to_vec(), &[])?;
-    let source = match find_target(view.root(), path) {
-        Err(FilesError::NotFound { .. }) => return Ok(false),
-        source => source?,
-    };
-    if !source.is_dir() {
-        return Ok(false);
-    }
+    let Some((_view, source)) = image_directory(layers, path)? else { return Ok(false) };
     let failed = |error: Errno| directory_error("write to", target, error);
     let new = open_directory(target)?;
     if !is_empty(new.fd.as_fd()).map_err(failed)? {

@@ -147,7 +147,10 @@ fn anonymous_volume_follows_its_image_until_a_task_changes_a_file_of_it() {
     let run = |script: &str| shell(node, "shop_web.1", &format!("cd /app/node_modules; {script}")).ok();
     let release = |version: &str| {
         fs::write(node.scratch("shop/dep"), version).unwrap();
-        stack(node, "deploy --build", &file).ok();
+        let deploy = stack(node, "deploy --build", &file);
+        let warnings = deploy.err.clone();
+        deploy.ok();
+        warnings
     };
     release("v1");
     run("echo +own >.cache");
@@ -155,8 +158,35 @@ fn anonymous_volume_follows_its_image_until_a_task_changes_a_file_of_it() {
     assert_eq!(run("cat dep .cache"), "v2+own\n");
     skep(node, "stack rollback shop").ok();
     assert_eq!(run("cat dep .cache; echo +patch >>dep"), "v1+own\n");
-    release("v3");
+    let warning = release("v3 is longer");
+    assert!(warning.contains("because a task has changed /app/node_modules/dep"), "{warning}");
     assert_eq!(run("cat dep .cache"), "v1+patch\n+own\n");
+}
+
+#[test]
+fn plan_and_deploy_name_a_named_volume_that_hides_newer_files_of_the_image() {
+    if !can_run() {
+        return;
+    }
+    let swarm = project(&[("Dockerfile", "FROM box\nCOPY app.js /app/static/app.js"), ("app.js", "v1")]);
+    let node = &swarm.machines[0];
+    let output = |command: &str, option: &str| {
+        let service =
+            format!("{{build: ., init: true, command: [sleep, 1d], volumes: ['static:/app/static{option}'], {QUICK}}}");
+        let result = stack(node, command, &format!("services:\n  web: {service}\nvolumes: {{static: }}\n"));
+        result.err.clone() + &result.ok()
+    };
+    assert!(!output("deploy --build", "").contains("hides"));
+    fs::write(node.scratch("shop/app.js"), "v2").unwrap();
+    for (command, text) in [
+        ("plan --build", "the volume at /app/static of service shop_web hides files of its image"),
+        ("deploy --build", "hides newer files of its image, such as /app/static/app.js"),
+    ] {
+        let printed = output(command, "");
+        assert!(printed.contains(text), "{printed}");
+    }
+    assert_eq!(shell(node, "shop_web.1", "cat /app/static/app.js").ok(), "v1");
+    assert!(!output("deploy --build", ":nocopy").contains("hides"));
 }
 
 #[test]

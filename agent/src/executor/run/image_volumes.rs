@@ -28,7 +28,7 @@ use skep_common::kept_volume::{
 };
 use skep_common::path::clean_path;
 use skep_engine::container::{ContainerConfig, ContainerDetails, ContainerState, Containers, VolumeMount};
-use skep_engine::volume::{ANONYMOUS, ImageDirectory, ImageFiles, Volume, VolumeError};
+use skep_engine::volume::{ANONYMOUS, Volume, VolumeError};
 use skep_proto::model::data::{ImageVolumeSource, JOB_LABEL, REPLICAS_LABEL, is_disposable};
 use skep_proto::model::settings::ServiceSettings;
 use skep_proto::model::stack::NAMESPACE_LABEL;
@@ -255,7 +255,7 @@ impl RuntimeExecutor {
     }
 
     /// Returns the anonymous volumes that the slot of a container keeps.
-    fn image_volumes(&self, container: &ContainerDetails) -> Vec<VolumeMount> {
+    pub(super) fn image_volumes(&self, container: &ContainerDetails) -> Vec<VolumeMount> {
         let is_plain = |it: &&VolumeMount| it.labels.contains_key(ANONYMOUS) && it.driver_options.is_empty();
         let is_declared = |it: &&VolumeMount| {
             it.labels.contains_key(KEPT_PATH)
@@ -352,7 +352,7 @@ impl RuntimeExecutor {
                 return Ok(());
             }
             if spawn_blocking(move || slot.take(&mounts)).await.map_err(failure)?.map_err(failure)? {
-                return self.follow_image(&container).await;
+                return self.follow_image(task, &container).await;
             }
             let order = self.unstarted.edit(task, |it| {
                 it.is_due = true;
@@ -365,25 +365,6 @@ impl RuntimeExecutor {
             self.prepare(&order).await?;
         }
         Err(failure("another task of the slot has used them since this task was prepared"))
-    }
-
-    /// Gives the kept volumes of a container the files of its image, unless a task has changed the earlier ones.
-    async fn follow_image(&self, container: &ContainerDetails) -> Result<(), ExecError> {
-        let (volumes, mut mounts) = (self.containers.volumes().clone(), self.image_volumes(container));
-        mounts.retain(|it| !it.no_copy && it.subpath.is_empty() && !it.labels.contains_key(KEPT_BY_REPLICA));
-        let image = self.runtime.images().get(&container.image_id).map_err(failure)?;
-        let follow = move |mount: &VolumeMount| {
-            let source = ImageDirectory { image: &image.id, layers: &image.layers, path: &mount.target };
-            if volumes.follow_image(&mount.name, source)? == ImageFiles::Kept {
-                tracing::info!(
-                    volume = mount.name,
-                    path = mount.target,
-                    "an anonymous volume keeps its files, and not those of its image"
-                );
-            }
-            Ok::<_, VolumeError>(())
-        };
-        spawn_blocking(move || mounts.iter().try_for_each(follow)).await.map_err(failure)?.map_err(failure)
     }
 
     /// Returns the path of each anonymous volume of a task, in the engine's order, if the image declares it.

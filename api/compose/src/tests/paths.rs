@@ -1,5 +1,6 @@
 //! Tests the homes of relative paths over several deploys.
 
+use skep_common::project_volume::{FOLLOWED_LABEL, SENT_LABEL, lists_path};
 use skep_proto::pb::{self, MountKind};
 
 use super::{Files, options};
@@ -37,6 +38,7 @@ fn play(deploys: &[Deploy<'_>], nodes: &[pb::NodeData]) -> Stack {
             is_on_node: folder.starts_with("/srv"),
             can_renew: true,
             local: &local,
+            is_ignored: &|path| path.ends_with("/data"),
         };
         stack.remarks.notices = stack.place_paths(&facts);
         send(&mut stack);
@@ -139,15 +141,36 @@ fn volume_that_only_awaited_jobs_mount_gets_the_files_of_each_deploy() {
     for (services, local, sender, is_renewed) in [
         ("job ./sql:/s; after /x:/x", folder, "/bob", true),
         ("job ./sql:/s; after /x:/x", &[][..], "/ann", true),
-        ("job ./sql:/s; other /x:/x", folder, "/ann", false),
-        ("job ./sql:/s; after ./sql:/s", folder, "/ann", false),
-        ("job ./sql:/s; after ./sql/db:/s:ro", folder, "/ann", false),
+        ("job ./sql:/s; other /x:/x", folder, "/bob", false),
+        ("job ./sql:/s; after ./sql:/s", folder, "/bob", false),
+        ("job ./sql:/s; after ./sql/db:/s:ro", folder, "/bob", false),
         (once, folder, "/ann", false),
     ] {
         let stack = play(&[("/ann", services, folder), ("/bob", services, local)], &[]);
         let job = stack.container("job");
         assert_eq!(job.mounts[1].source, format!("sent:{sender}/sql"), "{services}");
-        assert_eq!(job.labels.values().any(|paths| paths == "./sql"), is_renewed, "{services}");
+        assert_eq!(lists_path(&job.labels, SENT_LABEL, "./sql"), is_renewed, "{services}");
+    }
+}
+
+#[test]
+fn volume_follows_a_folder_that_has_filled_it_unless_that_is_data() {
+    let [all, src, data, none]: [&[_]; 4] = [&[(".", Folder)], &[("src", Folder)], &[("data", Folder)], &[]];
+    let once = "web {type: bind, source: ./src, target: /s, x-skep: {send: true}}";
+    for (first, second, seed, is_followed) in [
+        (("web .:/code", all), ("web .:/code", all), Some("sent:/bob"), true),
+        (("web ./src:/s", src), ("web ./src:/s", src), Some("sent:/bob/src"), true),
+        (("web ./src:/s", src), ("web ./src:/s", none), Some("sent:/ann/src"), true),
+        (("web ./src:/s", none), ("web ./src:/s", src), None, false),
+        (("web ./src:/s", src), (once, src), Some("sent:/ann/src"), false),
+        // Git ignores this folder.
+        (("web ./data:/d", data), ("web ./data:/d", data), Some("sent:/ann/data"), false),
+        (("web ./data:/d", data), ("web ./data:/d", none), Some("sent:/ann/data"), false),
+    ] {
+        let stack = play(&[("/ann", first.0, first.1), ("/bob", second.0, second.1)], &[]);
+        let web = stack.container("web");
+        let found = (web.mounts.get(1).map(|it| it.source.as_str()), web.labels.contains_key(FOLLOWED_LABEL));
+        assert_eq!(found, (seed, is_followed), "{first:?}, then {second:?}");
     }
 }
 

@@ -22,7 +22,7 @@ use crate::docker::ApiRequest;
 use crate::docker::error::status;
 use crate::docker::transfer::archive_body;
 use crate::error::message;
-use crate::git::is_tracked;
+use crate::git::{ignores_files_in, is_tracked};
 use crate::host_commands::is_client_only;
 use crate::output::{print, print_to_stderr};
 
@@ -59,7 +59,15 @@ pub(super) fn select(
     notices: &mut Notices,
 ) -> anyhow::Result<Vec<TravellingFiles>> {
     let RunningServices { all, data, is_on_node, .. } = running;
-    let facts = PathFacts { services: all, nodes: data, is_on_node: *is_on_node, can_renew: true, local: &local_files };
+    let is_ignored = &|folder: &str| !running.is_for_follower && ignores_files_in(Path::new(folder));
+    let facts = PathFacts {
+        services: all,
+        nodes: data,
+        is_on_node: *is_on_node,
+        can_renew: true,
+        local: &local_files,
+        is_ignored,
+    };
     notices.print_remarks(&stack.place_paths(&facts))?;
     let mut selected = BTreeMap::<(&str, bool), TravellingFiles>::new();
     for mount in &stack.project_mounts {

@@ -87,8 +87,14 @@ pub(super) fn read(request: &pb::DeployComposeRequest, services: &[pb::ServiceSp
     };
     let stack = skep_compose::load(&options, &files).and_then(|project| project.stack(&files));
     let mut stack = stack.map_err(|error| error.to_string())?;
-    let facts =
-        PathFacts { services, nodes: &[], is_on_node: false, can_renew: false, local: &|path| files.look_at(path) };
+    let facts = PathFacts {
+        services,
+        nodes: &[],
+        is_on_node: false,
+        can_renew: false,
+        local: &|path| files.look_at(path),
+        is_ignored: &|_| false,
+    };
     let notices = stack.place_paths(&facts);
     stack.remarks.notices.extend(notices);
     stack.spec.services.iter().flat_map(|service| &service.spec).try_for_each(check_mounts)?;

@@ -1,6 +1,7 @@
 //! The problems of services, jobs and deploys.
 
 use futures_util::future::join_all;
+use skep_proto::model::settings::ServiceSettings;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb::{self, RunState, StackState, SymptomKind, TaskState};
 
@@ -62,6 +63,8 @@ pub async fn of_services(view: &ClusterView<'_>, services: &[ServiceSummary], ex
         }
     }
     others.extend(services.iter().filter_map(of_left_files));
+    others.extend(services.iter().filter_map(of_old_files));
+    others.extend(services.iter().filter_map(of_kept_image));
     others.extend(services.iter().filter_map(of_memory_kills));
     others.extend(services.iter().filter_map(of_blocked_schedule));
     join_all(explained).await.into_iter().flatten().chain(others).collect()
@@ -102,6 +105,29 @@ fn of_left_files(service: &ServiceSummary) -> Option<Finding> {
     };
     let title = format!("{name} runs without files that it has written");
     Some(Finding::new(format!("files/{name}"), Tone::Warning, title, url("services", name)).because(reason, advice))
+}
+
+fn of_old_files(service: &ServiceSummary) -> Option<Finding> {
+    let (name, (reason, advice)) = (&service.spec.name, service.old_files.first()?.rsplit_once("; ")?);
+    let title = format!("{name} runs with old files");
+    Some(Finding::new(format!("stale/{name}"), Tone::Warning, title, url("services", name)).because(reason, advice))
+}
+
+fn of_kept_image(service: &ServiceSummary) -> Option<Finding> {
+    let (name, container) = (&service.spec.name, &service.container);
+    let kept = ServiceSettings::of(&service.spec.labels).kept_image()?;
+    [&container.image, &container.image_digest].iter().any(|it| it.ends_with(kept)).then(|| {
+        let title = format!("{name} runs an older image than its tag has");
+        let advice = format!(
+            "take the new one with `skep service update --image {} {}`; with `pull_policy: always`, each deploy does",
+            quote(service.image()),
+            quote(name)
+        );
+        Finding::new(format!("image/{name}"), Tone::Warning, title, url("services", name)).because(
+            "a deploy does not replace the image of a database, because no rollback undoes its changes",
+            &advice,
+        )
+    })
 }
 
 fn symptom(service: &ServiceSummary) -> Option<Finding> {

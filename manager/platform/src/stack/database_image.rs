@@ -3,6 +3,7 @@
 
 use skep_image_reference::ImageReference;
 use skep_proto::model::image::digest_in;
+use skep_proto::model::settings::KEPT_IMAGE_LABEL;
 use skep_proto::model::{ContainerSpec, ServiceSpec};
 use skep_proto::pb::ImageOrigin;
 
@@ -47,6 +48,16 @@ fn written_name(spec: &ServiceSpec) -> &str {
     let image = &spec.task.container.image;
     let familiar = |name: &str| ImageReference::parse(name).map(|it| it.familiar()).ok();
     spec.settings().written_image().filter(|label| familiar(label) == familiar(image)).unwrap_or(image)
+}
+
+/// Like [`keep`], for a deploy. The label makes a problem of an image that a team may have pushed itself, and expects to
+/// run. An official image changes without its users.
+pub fn keep_in_deploy(state: &State, spec: &mut ServiceSpec) -> Option<SkippedImage> {
+    let skipped = keep(state, spec)?;
+    if !ImageReference::parse(&skipped.name).is_ok_and(|it| it.path().starts_with("library/")) {
+        spec.labels.insert(KEPT_IMAGE_LABEL.to_owned(), digest(&spec.task.container)?.to_owned());
+    }
+    Some(skipped)
 }
 
 /// Gives a spec the image with which its database runs, if only the meaning of the tag has changed.

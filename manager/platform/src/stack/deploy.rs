@@ -66,7 +66,7 @@ pub fn deploy(
         match draft.requested_spec(service, &names) {
             Ok(mut spec) => {
                 draft.close_inner_ports(&mut spec);
-                valid.push((service, database_image::keep(state, &mut spec)));
+                valid.push((service, database_image::keep_in_deploy(state, &mut spec)));
                 specs.push(spec);
             }
             Err(error) => draft.refuse(service.name(), &error),
@@ -88,6 +88,7 @@ pub fn deploy(
             draft.notice_once(service.name(), &image.newer(), true);
         }
         draft.announce_repetition(service.name());
+        draft.announce_covered_files(spec);
     }
     draft.handle_other_services(|name| request.prune || request.prune_services.iter().any(|it| it == name));
     draft.announce_undone_changes();

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use skep_manager_swarm::data::{CoveringVolume, covering_volumes};
+use skep_proto::model::ServiceSpec;
 use skep_proto::model::stack::notice_id;
 
 use super::draft::{StackDraft, services_of};
@@ -41,6 +43,15 @@ impl StackDraft<'_> {
     pub(super) fn notice_for(&mut self, service: &str, text: &str) {
         for step in self.plan.steps.iter_mut().filter(|step| step.kind == "service" && step.name == service) {
             step.notice = if step.notice.is_empty() { text.to_owned() } else { format!("{}; {text}", step.notice) };
+        }
+    }
+
+    /// Names the volumes of a service that will hide the files of its next image.
+    pub(super) fn announce_covered_files(&mut self, spec: &ServiceSpec) {
+        let Some(live) = self.state.service_by_name(spec.name.as_str()) else { return };
+        let is_due = live.spec.task.container.mounts == spec.task.container.mounts;
+        for text in covering_volumes(self.state, live).iter().filter_map(CoveringVolume::notice) {
+            self.notice_once(spec.name.as_str(), &text, is_due);
         }
     }
 

@@ -6,7 +6,7 @@ use skep_common::name::has_prefix;
 use skep_manager_platform::releases::Symptoms;
 use skep_manager_platform::releases::checked_rollback;
 use skep_manager_platform::routes::EdgeAccess;
-use skep_manager_swarm::data::LeftFiles;
+use skep_manager_swarm::data::{CoveringVolume, LeftFiles, covering_volumes};
 use skep_proto::convert::{ConvertError, required};
 use skep_proto::model::{Moment, NodeId, RunCause, Service, ServiceId, ServiceSpec, Slot};
 use skep_proto::pb;
@@ -103,7 +103,7 @@ pub(super) async fn update(
     request_warnings.extend(specs::close_inner_ports(&mut spec, live.as_ref().map(|live| &live.spec)));
     network::renew_tasks_for_routes(&store.read(), &mut spec);
     if request.deployed_with.is_some() {
-        let kept_image = skep_manager_platform::stack::database_image::keep(&store.read(), &mut spec);
+        let kept_image = skep_manager_platform::stack::database_image::keep_in_deploy(&store.read(), &mut spec);
         request_warnings.extend(kept_image.map(|image| image.newer()));
     }
     let (service, name, scale) = {
@@ -384,6 +384,7 @@ fn entry(
         is_asleep: state.is_asleep(service),
         symptoms: state.symptoms(service, (leader_state, traffic), sys::now()),
         left_files: state.left_files(service).into_iter().map(|(_, sentence)| sentence).collect(),
+        old_files: covering_volumes(state, service).iter().filter_map(CoveringVolume::old_files).collect(),
         warnings: if service.removing { Vec::new() } else { warnings(state, service) },
         ..Default::default()
     })

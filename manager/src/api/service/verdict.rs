@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skep_manager_platform::routes::EdgeAccess;
+use skep_manager_swarm::data::{CoveringVolume, covering_volumes};
 use skep_proto::model::{Moment, Service, ServiceId};
 use skep_proto::pb;
 use skep_proto::verdict::Verdict;
@@ -69,6 +70,9 @@ impl ProgressWatch {
         progress.warnings = store.leader_state().notes.kills(self.began, |it| it.service == id);
         let absent = state.service(id).and_then(|service| accept_absent_replicas(&state, service, &mut progress));
         progress.warnings.extend(absent);
+        if let Some(service) = state.service(id).filter(|_| progress.converged) {
+            progress.warnings.extend(covering_volumes(&state, service).iter().filter_map(CoveringVolume::warning));
+        }
         self.complete(&state, state.service(id).map(|service| (&**service, &mut progress)).into_iter().collect());
         progress
     }
@@ -89,6 +93,9 @@ impl ProgressWatch {
         let services = stack.services.iter_mut();
         let services = services.filter_map(|it| Some((&**state.service_by_name(&it.name)?, it.progress.as_mut()?)));
         let services: Vec<_> = services.filter(|(_, progress)| !progress.removing).collect();
+        for (service, _) in services.iter().filter(|(_, progress)| progress.converged) {
+            stack.warnings.extend(covering_volumes(&state, service).iter().filter_map(CoveringVolume::warning));
+        }
         let is_quiet =
             !is_deploying && !services.iter().any(|(service, progress)| is_starting(&state, service, progress));
         if !is_quiet {

@@ -34,6 +34,7 @@
 //! The scheduler, the orchestrator and the API all ask a [`DataView`], so they get the same answers.
 
 mod binding;
+mod covered_files;
 mod database;
 pub mod explain;
 mod first_write;
@@ -63,6 +64,7 @@ use skep_proto::model::{DataKind, DataMount, Node, NodeId, Revision, Service, Se
 
 pub use binding::DataBindings;
 pub use binding::{VolumeBinding, is_tied_to_data};
+pub use covered_files::{CoveringVolume, covering_volumes};
 pub use database::SharedDatabases;
 pub use first_write::FirstWrites;
 pub use given_up::GivenUpCopies;

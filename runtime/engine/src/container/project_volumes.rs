@@ -2,17 +2,35 @@
 
 use std::path::PathBuf;
 
-use skep_common::project_volume::{PATH_LABEL, SENT_LABEL, seed_target};
+use skep_common::project_volume::{PATH_LABEL, SENT_LABEL, lists_path, seed_target};
 use skep_image::Image;
 use skep_runtime::container::{MountAccess, MountSource};
 use skep_runtime::files::prepare_directory;
 
 use super::{ContainerConfig, VolumeMount};
-use crate::volume::{VolumeError, Volumes};
+use crate::volume::{OnChange, VolumeError, Volumes};
 
 /// Returns whether a volume stands for a relative path.
 pub(super) fn is_project_volume(mount: &VolumeMount) -> bool {
     mount.labels.contains_key(PATH_LABEL) && mount.driver_options.is_empty()
+}
+
+impl ContainerConfig {
+    /// Returns the layers and the directory with the project's files for a volume.
+    #[must_use]
+    pub fn seed_of(&self, mount: &VolumeMount) -> Option<(&[PathBuf], &str)> {
+        let target = seed_target(&mount.name);
+        match &self.spec.mounts.iter().find(|seed| seed.target == target)?.source {
+            MountSource::Layers { layers, subpath } if is_project_volume(mount) => Some((layers, subpath)),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a label lists the relative path for which a volume stands.
+    #[must_use]
+    pub fn lists(&self, label: &str, mount: &VolumeMount) -> bool {
+        mount.labels.get(PATH_LABEL).is_some_and(|path| lists_path(&self.spec.labels, label, path))
+    }
 }
 
 /// Fills each empty volume from its seed, renews those whose paths the container lists in a label, and
@@ -24,13 +42,10 @@ pub(super) fn prepare(
     image: &Image,
 ) -> Result<(), VolumeError> {
     for (mount, dir) in config.volumes.iter().zip(dirs).filter(|(mount, _)| is_project_volume(mount)) {
-        let target = seed_target(&mount.name);
-        let seed = config.spec.mounts.iter().find(|seed| seed.target == target);
-        if let Some(MountSource::Layers { layers, subpath }) = seed.map(|seed| &seed.source) {
+        if let Some((layers, subpath)) = config.seed_of(mount) {
             volumes.fill(&mount.name, layers, subpath)?;
-            let mut renewed = config.spec.labels.get(SENT_LABEL).into_iter().flat_map(|paths| paths.split(':'));
-            if renewed.any(|path| mount.labels.get(PATH_LABEL).is_some_and(|own| own == path)) {
-                volumes.renew(&mount.name, layers, subpath)?;
+            if config.lists(SENT_LABEL, mount) {
+                volumes.renew(&mount.name, layers, subpath, OnChange::Merge)?;
             }
         }
         if mount.subpath.is_empty() || mount.subpath.ends_with('/') {

@@ -62,4 +62,7 @@ pub use mount_table::filesystems;
 pub use mount_table::{MountEntry, mount_entries};
 pub use record::{ANONYMOUS, PLACEHOLDER};
 pub use volumes::Volumes;
-pub use volumes::{BoundCopy, DataBindings, ImageDirectory, ImageFiles, VolumeIdentity, is_fill_rest};
+pub use volumes::{
+    BoundCopy, CoveredDirectory, CoveredMount, DataBindings, ImageDirectory, ImageFiles, OnChange, VolumeIdentity,
+    is_fill_rest,
+};

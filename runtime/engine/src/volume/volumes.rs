@@ -10,10 +10,12 @@ use skep_runtime::disk::{SHORT_RESPONSE_TIME, check_responds};
 use tokio::sync::watch;
 
 use self::bindings::{BindingsFile, Removal};
-pub use self::bindings::{BoundCopy, DataBindings};
+pub use self::bindings::{BoundCopy, CoveredMount, DataBindings};
+pub use self::covered::CoveredDirectory;
 pub use self::fill::is_fill_rest;
 pub use self::identity::VolumeIdentity;
 pub use self::image_files::{ImageDirectory, ImageFiles};
+pub use self::renew::OnChange;
 use super::directories::{VolumesDir, file_error};
 use super::fingerprint::Fingerprints;
 use super::record::{ANONYMOUS, VolumeRecord, check};
@@ -22,6 +24,7 @@ use crate::event::{EventKind, Events};
 use crate::random::random_id;
 
 mod bindings;
+mod covered;
 mod fill;
 mod identity;
 mod image_files;

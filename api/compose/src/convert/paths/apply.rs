@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_common::project_volume::PATH_LABEL;
+use skep_common::project_volume::{FOLLOWED_LABEL, PATH_LABEL};
 use skep_proto::model::backup_policy::PROJECT_DATA_LABEL;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb::{self, MountKind};
 
 use super::choose::{PathChoice, choose};
-use super::{KEPT_LABEL, PathFacts, PathHome, ProjectPath, RelativeMount, SENT_LABEL, awaited_jobs, below, mounts};
+use super::{
+    KEPT_LABEL, PathFacts, PathHome, ProjectPath, RelativeMount, Renewal, SENT_LABEL, awaited_jobs, below, mounts,
+};
 use crate::convert::{ProjectMount, Stack};
 use crate::remark::{Place, Remark};
 
@@ -68,10 +70,10 @@ impl Stack {
                 Some(message) => self.remarks.miss(place, message),
                 None => notices.extend(notice(choice, facts).map(|message| Remark { place: place.clone(), message })),
             }
-            let is_sent = matches!(
-                &choice.home,
-                PathHome::Sent | PathHome::Volume(super::PathVolume { is_renewed: true, .. }, _)
-            );
+            let is_sent = match &choice.home {
+                PathHome::Volume(volume, _) => volume.renewal != Renewal::Never,
+                other => *other == PathHome::Sent,
+            };
             if !(is_sent || choice.path.asks(true) || choice.path.asks(false)) {
                 self.unsent_paths.push((choice.path.name.clone(), choice.path.source.clone()));
             }
@@ -153,7 +155,7 @@ fn relative_name(folder: &str, source: &str) -> String {
 fn rewrite(spec: &mut pb::ServiceSpec, choices: &BTreeMap<&str, &PathChoice<'_>>, stack: &str) {
     let Some(container) = spec.task.as_mut().and_then(|task| task.container.as_mut()) else { return };
     let (mut seeds, mut lists) = (BTreeMap::<&String, &pb::Mount>::new(), BTreeMap::<&str, BTreeSet<&str>>::new());
-    let mut renewed = BTreeSet::new();
+    let mut renewed = BTreeMap::<&str, BTreeSet<&str>>::new();
     for mount in &mut container.mounts {
         let Some(PathChoice { path, home, .. }) = choices.get(mount.target.as_str()) else { continue };
         match home {
@@ -177,8 +179,10 @@ fn rewrite(spec: &mut pb::ServiceSpec, choices: &BTreeMap<&str, &PathChoice<'_>>
                 mount.set_kind(MountKind::Volume);
                 (mount.source, mount.subpath, mount.bind) = (volume.name.clone(), subpath.clone(), None);
                 mount.volume = Some(pb::VolumeOptions { no_copy: true, labels: labels.into(), ..Default::default() });
-                if volume.is_renewed {
-                    renewed.insert(volume.path.as_str());
+                match volume.renewal {
+                    Renewal::Never => {}
+                    Renewal::Followed => _ = renewed.entry(FOLLOWED_LABEL).or_default().insert(&volume.path),
+                    Renewal::Merged => _ = renewed.entry(SENT_LABEL).or_default().insert(&volume.path),
                 }
                 seeds.extend(volume.seed.as_deref().map(|seed| (&seed.target, seed)));
             }
@@ -189,11 +193,10 @@ fn rewrite(spec: &mut pb::ServiceSpec, choices: &BTreeMap<&str, &PathChoice<'_>>
         }
     }
     container.mounts.extend(seeds.into_values().cloned());
-    // On a container, this label asks the engine to renew the files in these volumes.
-    if !renewed.is_empty() {
-        container.labels.insert(SENT_LABEL.to_owned(), Vec::from_iter(renewed).join(":"));
-    }
-    spec.labels.extend(lists.into_iter().map(|(label, names)| (label.to_owned(), Vec::from_iter(names).join(":"))));
+    let as_label = |(label, names): (&str, BTreeSet<&str>)| (label.to_owned(), Vec::from_iter(names).join(":"));
+    // On a container, these labels ask the node to renew the files in the volumes.
+    container.labels.extend(renewed.into_iter().map(as_label));
+    spec.labels.extend(lists.into_iter().map(as_label));
 }
 
 /// Returns a refusal if the mount of a folder would not show the volume of a path in it.
@@ -219,7 +222,11 @@ fn notice(choice: &PathChoice<'_>, facts: &PathFacts<'_>) -> Option<String> {
         format!("if the tasks only read them, add {way}, and each deploy sends them")
     };
     Some(match (home, earlier) {
-        (PathHome::Volume(volume, _), _) if volume.is_renewed => return None,
+        (PathHome::Volume(volume, _), _) if volume.renewal == Renewal::Merged => return None,
+        (PathHome::Volume(volume, _), _) if volume.renewal == Renewal::Followed && facts.can_renew => format!(
+            "{name} is in the volume {}, and each deploy brings your changes there; if it holds data, add {SEND_TRUE}",
+            volume.name
+        ),
         (PathHome::Volume(volume, _), _) if volume.is_new && volume.seed.is_some() => format!(
             "{name} is in the volume {}; the files of this machine fill only an empty volume, and later changes \
              are not sent; {}",

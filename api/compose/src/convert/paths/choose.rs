@@ -4,7 +4,9 @@ use skep_common::project_volume::{FILE_NAME, seed_target};
 use skep_proto::pb::{self, DataKind};
 
 use super::deployed::DeployedPaths;
-use super::{KEPT_LABEL, LocalFiles, PathFacts, PathHome, PathVolume, ProjectPath, SENT_LABEL, awaited_jobs, below};
+use super::{
+    KEPT_LABEL, LocalFiles, PathFacts, PathHome, PathVolume, ProjectPath, Renewal, SENT_LABEL, awaited_jobs, below,
+};
 use crate::load::absolute;
 
 /// The choice for one path.
@@ -46,27 +48,35 @@ pub(super) fn choose<'p>(
         }
     }
     if facts.can_renew {
-        renew_inputs(stack, &mut choices);
+        choose_renewals(stack, &mut choices, facts);
     }
     choices
 }
 
-/// Lets the client's files follow into each volume that only awaited jobs mount. A migration would
-/// otherwise never see a new file.
-fn renew_inputs(stack: &pb::StackSpec, choices: &mut [PathChoice<'_>]) {
+/// Lets the client's files follow into the volumes that hold no data.
+fn choose_renewals(stack: &pb::StackSpec, choices: &mut [PathChoice<'_>], facts: &PathFacts<'_>) {
     let jobs = awaited_jobs(stack);
-    let is_input =
-        |path: &ProjectPath| !path.asks(true) && path.mounts.iter().all(|it| jobs.contains(it.service.as_str()));
+    let is_input = |path: &&ProjectPath| path.mounts.iter().all(|it| jobs.contains(it.service.as_str()));
     for position in 0..choices.len() {
         let PathChoice { path, home: PathHome::Volume(volume, subpath), .. } = &choices[position] else { continue };
-        let seed =
-            if path.local == LocalFiles::Folder { Some(seed_of(path, &volume.name)) } else { volume.seed.clone() };
-        let renewed = PathVolume { seed, is_renewed: true, ..volume.clone() };
-        let mut users =
-            choices.iter().filter(|it| matches!(&it.home, PathHome::Volume(own, _) if own.name == volume.name));
-        if !subpath.is_empty() || renewed.seed.is_none() || !users.all(|it| is_input(it.path)) {
+        if !subpath.is_empty() {
             continue;
         }
+        let is_user = |it: &&PathChoice<'_>| matches!(&it.home, PathHome::Volume(own, _) if own.name == volume.name);
+        let users: Vec<&ProjectPath> = choices.iter().filter(is_user).map(|it| it.path).collect();
+        let has_files = path.local == LocalFiles::Folder;
+        // A volume that has started empty has only the files of tasks.
+        let is_from_project = volume.seed.is_some() || path.name == ".";
+        let renewal = match volume.renewal {
+            _ if users.iter().any(|it| it.asks(true)) => Renewal::Never,
+            _ if users.iter().all(is_input) && (has_files || volume.seed.is_some()) => Renewal::Merged,
+            deployed if !has_files => deployed,
+            _ if is_from_project && !(facts.is_ignored)(&path.source) => Renewal::Followed,
+            _ => Renewal::Never,
+        };
+        let is_sent = has_files && renewal != Renewal::Never;
+        let seed = if is_sent { Some(seed_of(path, &volume.name)) } else { volume.seed.clone() };
+        let renewed = PathVolume { seed, renewal, ..volume.clone() };
         for choice in choices.iter_mut() {
             if let PathHome::Volume(own, _) = &mut choice.home
                 && own.name == renewed.name
@@ -153,7 +163,7 @@ impl PathChooser<'_> {
     fn new_volume(&mut self, path: &ProjectPath) -> PathHome {
         let (name, is_new) = (volume_name(self.stack, &path.name), !self.has_volume(path));
         let seed = (is_new && path.local.has_content()).then(|| seed_of(path, &name));
-        let volume = PathVolume { name, path: path.name.clone(), seed, is_new, is_renewed: false };
+        let volume = PathVolume { name, path: path.name.clone(), seed, is_new, renewal: Renewal::Never };
         self.volumes.push(volume.clone());
         PathHome::Volume(volume, if path.local.is_file() { FILE_NAME.to_owned() } else { String::new() })
     }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use skep_common::project_volume::{FILE_NAME, PATH_LABEL, seed_target};
+use skep_common::project_volume::{FILE_NAME, FOLLOWED_LABEL, PATH_LABEL, lists_path, seed_target};
 use skep_proto::model::stack::stack_of;
 use skep_proto::pb::{self, MountKind};
 
-use super::{PathFacts, PathHome, PathVolume, ProjectPath, below, mounts};
+use super::{PathFacts, PathHome, PathVolume, ProjectPath, Renewal, below, mounts};
 use crate::load::absolute;
 
 /// A mount of a deployed service.
@@ -89,8 +89,7 @@ impl<'a> DeployedPaths<'a> {
 
     /// Returns whether a service lists the path in a label.
     pub(super) fn lists(&self, label: &str, path: &ProjectPath) -> bool {
-        let mut lists = self.mounts.iter().filter_map(|old| old.spec.labels.get(label));
-        lists.any(|list| list.split(':').any(|name| name == path.name))
+        self.mounts.iter().any(|old| lists_path(&old.spec.labels, label, &path.name))
     }
 
     /// Returns whether a service has sent files in place of one of the path's mounts.
@@ -109,5 +108,8 @@ fn volume(old: &DeployedMount<'_>) -> Option<PathVolume> {
     let (name, path) = (old.mount.source.clone(), old.mount.volume.as_ref()?.labels.get(PATH_LABEL)?.clone());
     let target = seed_target(&name);
     let seed = mounts(old.spec).find(|mount| mount.target == target && mount.kind() == MountKind::Image).cloned();
-    Some(PathVolume { name, path, seed: seed.map(Box::new), is_new: false, is_renewed: false })
+    let mut containers = old.spec.task.iter().flat_map(|task| &task.container);
+    let is_followed = containers.any(|container| lists_path(&container.labels, FOLLOWED_LABEL, &path));
+    let renewal = if is_followed { Renewal::Followed } else { Renewal::Never };
+    Some(PathVolume { name, path, seed: seed.map(Box::new), is_new: false, renewal })
 }

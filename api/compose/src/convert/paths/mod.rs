@@ -5,8 +5,8 @@
 //! - **The rule.** A path keeps the home that the deployed stack has for it. A new path that tasks
 //!   write is a path of the node if the client runs there, and else a volume of the stack. Other
 //!   paths travel as read-only files.
-//! - **Invariant.** Files of the client never replace data. They fill only an empty volume, unless only
-//!   awaited jobs mount it. Its node then renews the files that no task has changed.
+//! - **Invariant.** Files of the client never replace data. They fill an empty volume, and its node
+//!   renews them as [`Renewal`] says.
 //! - **Why no stored folder?** Stacks of older versions and of `docker stack deploy` have none. The
 //!   end of a stored path shows its relative path for all of them.
 //!
@@ -65,6 +65,8 @@ pub struct PathFacts<'a> {
     pub can_renew: bool,
     /// Looks at an absolute path of the client.
     pub local: &'a dyn Fn(&str) -> LocalFiles,
+    /// Returns whether git ignores the files in a folder of the client.
+    pub is_ignored: &'a dyn Fn(&str) -> bool,
 }
 
 /// A bind mount with a relative source.
@@ -122,8 +124,18 @@ struct PathVolume {
     /// The mount with the first files. It is a bind mount until the client has sent them.
     seed: Option<Box<pb::Mount>>,
     is_new: bool,
-    /// Whether each deploy sends the files again.
-    is_renewed: bool,
+    renewal: Renewal,
+}
+
+/// The effect of later deploys on the files in a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Renewal {
+    /// They are data, and stay.
+    Never,
+    /// All changes arrive, unless a task has changed a file.
+    Followed,
+    /// Each change arrives, because only awaited jobs mount the volume. A migration must see each new file.
+    Merged,
 }
 
 /// Returns the part of `inner` below `outer`, which is empty if both are the same path.

@@ -68,3 +68,18 @@ fn only_a_database_on_a_file_server_waits_for_its_lost_node() {
         assert_eq!(!world.state.tasks().any(runs_elsewhere), waits, "{target}");
     }
 }
+
+#[test]
+fn kept_digest_is_recorded_unless_the_image_is_an_official_one() {
+    for (image, is_recorded) in [("postgres:17", false), ("registry.test/shop/db", true)] {
+        let mut world = world();
+        let kept = |world: &World| {
+            let spec = &world.state.service_by_name("db").unwrap().spec;
+            spec.settings().kept_image().map(|digest| digest.ends_with('a'))
+        };
+        for (digit, expected) in [('a', false), ('b', is_recorded), ('a', false)] {
+            world.deploy(&database("/var/lib/mysql", image, digit));
+            assert_eq!(kept(&world), expected.then_some(true), "{image} {digit}");
+        }
+    }
+}

@@ -58,6 +58,21 @@ pub struct DataBindings {
     pub missed_moves: BTreeMap<String, String>,
     /// For each replica that may have data here, the id of the task whose hostname it has had last.
     pub named_after: BTreeMap<String, String>,
+    /// The mounts of tasks that cover files of their images or projects.
+    pub covered: Vec<CoveredMount>,
+}
+
+/// A mount that covers files of an image or a project.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CoveredMount {
+    /// The id of the task.
+    pub task: String,
+    /// The path in its container.
+    pub target: String,
+    /// A newer file that the volume hides, relative to `target`.
+    pub newer: Option<String>,
+    /// A file whose change by a task keeps all old files in the volume.
+    pub changed: Option<String>,
 }
 
 /// The way in which a user removes a volume.

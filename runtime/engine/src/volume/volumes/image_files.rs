@@ -20,7 +20,7 @@ use skep_runtime::files::copy_from_image;
 
 use super::Volumes;
 use super::fill::{DISCARDED, fill_error};
-use super::renew::{FOLDER, add, describe_all, open_parent, remove};
+use super::renew::{FOLDER, add, describe_all, logs_of, open_parent, remove};
 use crate::random::random_id;
 use crate::volume::VolumeError;
 use crate::volume::directories::file_error;
@@ -39,12 +39,14 @@ pub struct ImageDirectory<'a> {
 }
 
 /// The files of a volume in relation to an image.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ImageFiles {
     /// The volume has the files of this image.
     Current,
-    /// The volume keeps older files, because a task has changed one, or because their origin is unknown.
-    Kept,
+    /// The volume keeps older files, because a task has changed the one at this path.
+    Changed(String),
+    /// The volume keeps its files, because their origin is unknown.
+    Unlisted,
 }
 
 /// The description of each path. A name that is not UTF-8 matches no file, so its volume counts as changed.
@@ -63,10 +65,9 @@ impl ImageFileList {
         stamp(volume, Path::new(path)).is_ok_and(|found| self.versions.iter().any(|it| it.get(path) == Some(&found)))
     }
 
-    /// Databases such as SQLite keep the changes of a file in a log beside it, and change the file itself only later.
     fn is_changed(&self, volume: &OwnedFd, path: &str) -> bool {
         let is_written = |log: String| stamp(volume, Path::new(&log)).is_ok() && !self.owns(volume, &log);
-        !self.owns(volume, path) || ["-wal", ".wal"].iter().any(|end| is_written(format!("{path}{end}")))
+        !self.owns(volume, path) || logs_of(path).into_iter().any(is_written)
     }
 
     fn paths(&self) -> impl DoubleEndedIterator<Item = &String> {
@@ -90,7 +91,7 @@ impl Volumes {
         let stored = if_exists(fs::read(&file)).map_err(file_error("read", &file))?;
         let Some(mut list) = stored.and_then(|bytes| serde_json::from_slice::<ImageFileList>(&bytes).ok()) else {
             if self.has_kept_data(name) {
-                return Ok(ImageFiles::Kept);
+                return Ok(ImageFiles::Unlisted);
             }
             let versions = vec![stamps(&volume).map_err(file_error("list", &data))?];
             let list = ImageFileList { image: Some(source.image.to_owned()), versions };
@@ -98,7 +99,9 @@ impl Volumes {
         };
         match &list.image {
             Some(image) if image == source.image => return Ok(ImageFiles::Current),
-            Some(_) if list.paths().any(|path| list.is_changed(&volume, path)) => return Ok(ImageFiles::Kept),
+            Some(_) if let Some(path) = list.paths().find(|path| list.is_changed(&volume, path)) => {
+                return Ok(ImageFiles::Changed(path.clone()));
+            }
             _ => {}
         }
         // After a crash, the next mount removes a directory with this name.
@@ -199,7 +202,7 @@ mod tests {
         let results = Vec::from_iter(releases.iter().map(|image| follow(image)));
         let all = stamps(&File::open(&data).unwrap().into()).unwrap();
         let line = |path: &String| Some(format!("{path}={}", fs::read_to_string(data.join(path)).ok()?));
-        (*results.last().unwrap(), Vec::from_iter(all.keys().filter_map(line)).join(" "))
+        (results.last().unwrap().clone(), Vec::from_iter(all.keys().filter_map(line)).join(" "))
     }
 
     #[test]
@@ -214,10 +217,16 @@ mod tests {
     #[test]
     fn one_changed_or_removed_file_keeps_all() {
         let changed = after(|data| write(data, &[("dep/index", "own")]), &["two"]);
-        assert_eq!(changed, (ImageFiles::Kept, "dep/index=own gone/index=v1 shape=a file".to_owned()));
-        assert_eq!(after(|data| write(data, &[("shape-wal", "rows")]), &["two"]).0, ImageFiles::Kept);
+        assert_eq!(
+            changed,
+            (ImageFiles::Changed("dep/index".into()), "dep/index=own gone/index=v1 shape=a file".to_owned())
+        );
+        assert_eq!(
+            after(|data| write(data, &[("shape-wal", "rows")]), &["two"]).0,
+            ImageFiles::Changed("shape".into())
+        );
         let removed = after(|data| fs::remove_file(data.join("shape")).unwrap(), &["two"]);
-        assert_eq!(removed, (ImageFiles::Kept, "dep/index=v1 gone/index=v1".to_owned()));
+        assert_eq!(removed, (ImageFiles::Changed("shape".into()), "dep/index=v1 gone/index=v1".to_owned()));
     }
 
     #[test]

@@ -5,6 +5,8 @@
 //! that a task has written is lost. The list moves and is restored with the files. It is written last, so
 //! the next run repeats an interrupted renewal.
 //!
+//! The files of a server change all together or not at all, because they may be those of a database.
+//!
 //! Tasks control the content of the volume, so no call follows a symbolic link in it.
 
 use std::collections::BTreeMap;
@@ -25,8 +27,8 @@ use serde::{Deserialize, Serialize};
 use skep_runtime::disk::remove_tree;
 use skep_runtime::files::copy_from_image;
 
-use super::Volumes;
 use super::fill::{DISCARDED, fill_error};
+use super::{ImageFiles, Volumes};
 use crate::random::random_id;
 use crate::volume::VolumeError;
 use crate::volume::directories::file_error;
@@ -52,32 +54,65 @@ struct SentList {
     files: BTreeMap<String, String>,
 }
 
+/// The treatment of a volume in which a task has changed a file of the project.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnChange {
+    /// The changes of the project arrive all the same.
+    Merge,
+    /// The volume keeps all its files.
+    Keep,
+}
+
 impl Volumes {
     /// Applies the differences between the image's directory `path` and the one of the last call.
-    pub(crate) fn renew(&self, name: &str, layers: &[PathBuf], path: &str) -> Result<(), VolumeError> {
+    ///
+    /// # Errors
+    /// If a file cannot be read, copied or replaced.
+    pub fn renew(&self, name: &str, layers: &[PathBuf], path: &str, rule: OnChange) -> Result<ImageFiles, VolumeError> {
         let (_lock, data) = (self.lock(name), self.inner.dir.data(name));
         let volume = OwnedFd::from(File::open(&data).map_err(file_error("open", &data))?);
         if read_list(&volume).seed == path {
-            return Ok(());
+            return Ok(ImageFiles::Current);
         }
         // After a crash, the next mount removes a directory with this name.
         let copy = self.staging(name, &data)?.join(format!("{DISCARDED}-{}", random_id()));
         fs::create_dir(&copy).map_err(file_error("create", &copy))?;
         let renewed = match copy_from_image(layers, path, &copy).map_err(fill_error(name)) {
-            Ok(true) => merge(&copy, &volume, path).map_err(file_error("renew the files in", &data)),
-            other => other.map(drop),
+            Ok(true) => merge(&copy, &volume, path, rule).map_err(file_error("renew the files in", &data)),
+            other => other.map(|_| ImageFiles::Current),
         };
         drop(remove_tree(&copy));
         renewed
     }
 }
 
+/// Returns the logs in which databases such as SQLite keep the changes of a file, before they change the file itself.
+pub(super) fn logs_of(path: &str) -> [String; 2] {
+    ["-wal", ".wal"].map(|end| format!("{path}{end}"))
+}
+
+/// Returns a file of the old or the new project that a task has written.
+fn changed_file(volume: &OwnedFd, old: &BTreeMap<String, String>, new: &BTreeMap<String, String>) -> Option<String> {
+    let is_written = |path: &String| {
+        let Ok(found) = content(volume, Path::new(path)) else { return false };
+        let is_sent = [old, new].iter().any(|files| files.get(path) == Some(&found));
+        !is_sent && (old.contains_key(path) || !was_filled(volume, Path::new(path)))
+    };
+    let mut all = old.keys().chain(new.keys().filter(|path| !old.contains_key(*path)));
+    all.find(|path| is_written(path) || logs_of(path).iter().any(is_written)).cloned()
+}
+
 /// Moves the new and changed files from the directory `copy` to the volume.
-fn merge(copy: &Path, volume: &OwnedFd, seed: &str) -> io::Result<()> {
+fn merge(copy: &Path, volume: &OwnedFd, seed: &str, rule: OnChange) -> io::Result<ImageFiles> {
     let copy = rustix::fs::open(copy, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
     let (old, new) = (read_list(volume).files, describe_all(&copy, content)?);
     let files: BTreeMap<String, String> =
         new.iter().map(|(path, content)| (path.to_string_lossy().into_owned(), content.clone())).collect();
+    if rule == OnChange::Keep
+        && let Some(path) = changed_file(volume, &old, &files)
+    {
+        return Ok(ImageFiles::Changed(path));
+    }
     syncfs(&copy)?;
     for (path, sent) in old.iter().rev().filter(|(path, sent)| files.get(*path) != Some(*sent)) {
         if content(volume, Path::new(path)).is_ok_and(|found| found == *sent) {
@@ -100,7 +135,8 @@ fn merge(copy: &Path, volume: &OwnedFd, seed: &str) -> io::Result<()> {
     let mut list = File::from(openat(&copy, &name, flags, Mode::from_raw_mode(0o644))?);
     list.write_all(&serde_json::to_vec(&SentList { seed: seed.to_owned(), files })?)?;
     list.sync_all()?;
-    Ok(renameat(&copy, &name, volume, LIST_NAME)?)
+    renameat(&copy, &name, volume, LIST_NAME)?;
+    Ok(ImageFiles::Current)
 }
 
 fn read_list(volume: &OwnedFd) -> SentList {
@@ -135,7 +171,7 @@ fn open_file(dir: &OwnedFd, name: &OsStr) -> rustix::io::Result<File> {
 }
 
 /// Returns a text that differs between any two contents of a path.
-fn content(top: &OwnedFd, path: &Path) -> io::Result<String> {
+pub(super) fn content(top: &OwnedFd, path: &Path) -> io::Result<String> {
     let (dir, name) = open_parent(top, path)?;
     match kind(&dir, name)? {
         FileType::Directory => return Ok(FOLDER.to_owned()),
@@ -183,11 +219,17 @@ pub(super) fn remove(top: &OwnedFd, path: &Path, content: &str) -> io::Result<()
     }
 }
 
-/// Gives a file of the project a hidden name. A volume that was filled without a list also has such
-/// files: their times are whole seconds, unlike those of the files that tasks write.
+/// Returns whether a path has come from the project, in a volume that was filled without a list. The times of such
+/// files are whole seconds, unlike those of the files that tasks write.
+fn was_filled(volume: &OwnedFd, path: &Path) -> bool {
+    let found = open_parent(volume, path).and_then(|(dir, name)| statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW));
+    found.is_ok_and(|it| it.st_mtime_nsec == 0)
+}
+
+/// Gives a file of the project a hidden name.
 fn put_aside(volume: &OwnedFd, path: &Path, is_listed: bool) -> io::Result<()> {
     let (dir, name) = open_parent(volume, path)?;
-    if is_listed || statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)?.st_mtime_nsec == 0 {
+    if is_listed || was_filled(volume, path) {
         let hidden = format!("{ASIDE}{:.8}-{:.50}", random_id(), name.to_string_lossy());
         renameat_with(&dir, name, &dir, hidden, RenameFlags::NOREPLACE)?;
     }
@@ -217,9 +259,13 @@ mod tests {
     }
 
     fn send(volume: &Path, files: &str) {
+        send_by(OnChange::Merge, volume, files);
+    }
+
+    fn send_by(rule: OnChange, volume: &Path, files: &str) -> ImageFiles {
         let copy = tempfile::tempdir().unwrap();
         write(copy.path(), files);
-        merge(copy.path(), &File::open(volume).unwrap().into(), files).unwrap();
+        merge(copy.path(), &File::open(volume).unwrap().into(), files, rule).unwrap()
     }
 
     fn read(top: &Path) -> String {
@@ -272,5 +318,26 @@ mod tests {
         std::os::unix::fs::symlink(outside.path(), volume.path().join("c")).unwrap();
         send(volume.path(), "c/e=2");
         assert_eq!(read(outside.path()), "d=1");
+    }
+
+    #[test]
+    fn files_of_a_server_change_all_together_or_not_at_all() {
+        for (first, written, second, changed, expected) in [
+            ("a=1 b=1", "log=9", "a=2 c=2", None, "a=2 c=2 log=9"),
+            ("a=1 pid=1", "pid=", "a=2 pid=1", None, "a=2"),
+            // An interrupted renewal.
+            ("a=1 b=1", "a=2 b=", "a=2 b=2", None, "a=2 b=2"),
+            ("a=1 db=1", "db=9", "a=2 db=1", Some("db"), "a=1 db=9"),
+            ("a=1 db=1", "db=9", "c=2", Some("db"), "a=1 db=9"),
+            ("a=1 db=1", "db-wal=9", "a=2 db=2", Some("db"), "a=1 db=1 db-wal=9"),
+            ("a=1", "db=9", "a=1 db=2 db-wal=2", Some("db"), "a=1 db=9"),
+        ] {
+            let volume = tempfile::tempdir().unwrap();
+            send_by(OnChange::Keep, volume.path(), first);
+            write(volume.path(), written);
+            let result = send_by(OnChange::Keep, volume.path(), second);
+            let wanted = changed.map_or(ImageFiles::Current, |path| ImageFiles::Changed(path.to_owned()));
+            assert_eq!((result, read(volume.path()).as_str()), (wanted, expected), "{first}, {written}, {second}");
+        }
     }
 }

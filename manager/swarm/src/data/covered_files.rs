@@ -1,0 +1,83 @@
+//! Explains the volumes that hide files of an image or a project. The nodes find them.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use skep_proto::model::stack::stack_of;
+use skep_proto::model::{Service, TaskState};
+use skep_proto::pb;
+
+use skep_manager_state::store::State;
+
+/// A volume of a service that covers files.
+#[derive(Debug)]
+pub struct CoveringVolume<'a> {
+    service: &'a Service,
+    files: &'a pb::CoveredFiles,
+}
+
+/// Returns one volume for each path at which running tasks of a service have such volumes.
+#[must_use]
+pub fn covering_volumes<'a>(state: &'a State, service: &'a Service) -> Vec<CoveringVolume<'a>> {
+    let mut by_target = BTreeMap::<&str, &pb::CoveredFiles>::new();
+    let tasks = state.slots(service.id).flat_map(|(_, tasks)| tasks);
+    for task in tasks.filter(|task| task.is_live() && task.status.state == TaskState::Running) {
+        let reported =
+            task.node.and_then(|id| state.node(id)).into_iter().flat_map(|it| &it.description.data.marks.covered);
+        for files in reported.filter(|it| it.task.parse().is_ok_and(|id| task.id.eq(&id))) {
+            if files.newer.is_some() || !by_target.contains_key(files.target.as_str()) {
+                by_target.insert(&files.target, files);
+            }
+        }
+    }
+    by_target.into_values().map(|files| CoveringVolume { service, files }).collect()
+}
+
+impl CoveringVolume<'_> {
+    fn path(&self, file: &str) -> String {
+        Path::new(&self.files.target).join(file).to_string_lossy().escape_debug().to_string()
+    }
+
+    /// Returns the facts and the advice, if the change of a task keeps the files of an earlier release.
+    #[must_use]
+    pub fn old_files(&self) -> Option<String> {
+        let (name, target) = (&self.service.spec.name, self.files.target.escape_debug());
+        let file = self.path(self.files.changed.as_ref()?);
+        // Only the note on an image names a newer file.
+        let for_data = match self.files.newer {
+            Some(_) => "mount a named volume there",
+            None => "give the mount \"x-skep: {send: true}\" in its long syntax",
+        };
+        Some(format!(
+            "service {name} keeps the old files at {target}, because a task has changed {file}; if they are data, \
+             {for_data}, or else let the program write elsewhere, and undo that change"
+        ))
+    }
+
+    /// Returns the warning, if the tasks lack newer files.
+    #[must_use]
+    pub fn warning(&self) -> Option<String> {
+        let newer = || {
+            self.files
+                .newer
+                .as_ref()
+                .map(|file| self.hides(&format!("newer files of its image, such as {}", self.path(file))))
+        };
+        self.old_files().or_else(newer)
+    }
+
+    /// Returns the notice before a change of the image, unless the volume follows it.
+    #[must_use]
+    pub fn notice(&self) -> Option<String> {
+        self.files.changed.is_none().then(|| self.hides("files of its image, so their changes do not arrive"))
+    }
+
+    fn hides(&self, what: &str) -> String {
+        let (name, target) = (&self.service.spec.name, self.files.target.escape_debug());
+        let option = if stack_of(&self.service.spec.labels).is_some() { "`:nocopy`" } else { "`volume-nocopy`" };
+        format!(
+            "the volume at {target} of service {name} hides {what}; remove the mount, let the program copy the files \
+             at its start, or accept this with {option} in the mount"
+        )
+    }
+}
