@@ -1,5 +1,6 @@
 //! Converts the mounts of a service, and its references to secrets and configs.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use skep_proto::pb;
@@ -40,12 +41,12 @@ pub(super) struct WrittenBind {
 
 impl Converter<'_> {
     pub(super) fn mounts(&mut self, service: &Fields<'_>) -> Result<Vec<pb::Mount>> {
-        let mut mounts: Vec<pb::Mount> = Vec::new();
+        let (mut mounts, mut targets) = (Vec::<pb::Mount>::new(), BTreeSet::new());
         for item in service.get("volumes").items()? {
             let mount = self.mount(item, service.own.key)?;
-            if let Some(earlier) = mounts.iter().position(|earlier| earlier.target == mount.target) {
+            if !targets.insert(mount.target.clone()) {
                 self.remarks.notice(item.place, format!("this mount replaces the earlier one at {}", mount.target));
-                mounts.remove(earlier);
+                mounts.retain(|earlier| earlier.target != mount.target);
             }
             mounts.push(mount);
         }

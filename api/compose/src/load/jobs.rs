@@ -1,16 +1,22 @@
 //! Rewrites the top-level `jobs` of Compose as services with `x-skep.job`.
 
+use std::collections::BTreeSet;
+
 use crate::field::Field;
 use crate::remark::{Place, Result};
 use crate::yaml::{Map, Value, YamlNode};
 
-/// Moves each job of a document to its services.
-pub(super) fn to_services(document: &mut YamlNode) -> Result<()> {
+/// Moves each job of a document to its services. `scheduled` has the jobs that an earlier file has given their triggers.
+pub(super) fn to_services(document: &mut YamlNode, scheduled: &mut BTreeSet<String>) -> Result<()> {
     let Some(mut jobs) = document.remove("jobs") else { return Ok(()) };
     Field::new("jobs", &jobs).entries()?;
     for (name, mut job) in jobs.map_mut().map(std::mem::take).unwrap_or_default() {
         let place = job.place.clone();
-        let settings = settings(job.remove("triggers").as_ref(), &place)?;
+        let settings = match job.remove("triggers") {
+            None if scheduled.contains(name.as_str()) => Vec::new(),
+            triggers => settings(triggers.as_ref(), &place)?,
+        };
+        scheduled.insert(name.to_string());
         section(&mut job, "deploy").insert("mode", YamlNode::from_text(&place, "replicated-job"));
         let own = section(section(&mut job, "x-skep"), "job");
         settings.into_iter().for_each(|(key, value)| own.insert(key, YamlNode::from_text(&place, value)));

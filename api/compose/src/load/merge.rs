@@ -74,7 +74,7 @@ fn identity(item: &YamlNode, key: &str) -> Option<String> {
         (None, "configs") => Some(target.trim_start_matches('/').to_owned()),
         (None, "ports") => {
             // A published number can have only one target, so the later file decides.
-            let target = if item.text_of("published").is_empty() { item.text_of("target") } else { "" };
+            let target = if ["", "0"].contains(&item.text_of("published")) { item.text_of("target") } else { "" };
             Some([or("host_ip", "0.0.0.0"), or("published", ""), target, or("protocol", "tcp")].join(" "))
         }
         (None, _) => None,

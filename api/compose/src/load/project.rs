@@ -1,6 +1,6 @@
 //! Reads the Compose files of a project, and all files that `extends` and `include` refer to.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::rc::Rc;
 
@@ -144,6 +144,8 @@ pub(super) struct Loader<'a> {
     /// only once.
     pub(super) read_ahead: BTreeMap<String, io::Result<String>>,
     pub(super) generated: Option<String>,
+    /// The jobs that a file has given their triggers.
+    scheduled_jobs: BTreeSet<String>,
 }
 
 /// The services of a file, before their `extends` is resolved.
@@ -164,6 +166,7 @@ impl<'a> Loader<'a> {
             scopes: VariableScopes::default(),
             read_ahead: BTreeMap::new(),
             generated: None,
+            scheduled_jobs: BTreeSet::new(),
         }
     }
 
@@ -309,7 +312,7 @@ impl<'a> Loader<'a> {
                 }
                 .tree(document)?;
             }
-            super::jobs::to_services(document)?;
+            super::jobs::to_services(document, &mut self.scheduled_jobs)?;
             self.budget.spend(Expander::added_bytes(document), &place)?;
             Expander { folder, home: variables.get("HOME").map(String::as_str), keeps_variables }.document(document)?;
         }

@@ -357,6 +357,8 @@ fn top_level_job_becomes_a_scheduled_service() {
     let stack = stack(&job("{schedule: [{cron: '0 3 * * *', timezone: Asia/Tokyo, missed_fires: skip}]}"));
     let schedule = stack.service("report").job.clone().unwrap().schedule.unwrap();
     assert_eq!((&*schedule.cron, &*schedule.timezone_rule, schedule.skip_missed), ("0 3 * * *", "JST-9", true));
+    let files = [("compose.yaml", &*job("{schedule: ['@daily']}")), ("compose.2.yaml", "jobs: {report: {image: b}}")];
+    assert_eq!(try_stack(&files).unwrap().container("report").image, "b");
     let refusal = try_stack(&[("compose.yaml", &job("{manual: true}"))]).unwrap_err().to_string();
     assert!(refusal.contains("skep service run"), "{refusal}");
 }
