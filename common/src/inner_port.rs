@@ -23,8 +23,8 @@ const IMAGE_PORTS: [(&str, &[u16]); 7] = [
 ];
 
 /// The images of databases and poolers that often run without a volume, or on another port.
-const DATABASE_IMAGES: &str =
-    "postgres postgresql postgis mysql mariadb mongo mongodb redis valkey memcached pgbouncer pgpool pgcat proxysql";
+const DATABASE_IMAGES: &str = "postgres postgresql postgis mysql mariadb mongo mongodb redis valkey memcached pgbouncer \
+    pgpool pgcat proxysql solr chroma weaviate manticore qdrant milvus";
 
 /// Clients on the internet use these ports also of a database: the web of an image that has a site too, and MQTT.
 const PUBLIC_PORTS: [u16; 4] = [80, 443, 1883, 8883];
@@ -72,6 +72,12 @@ mod tests {
             ("php:8-fpm", false, 9000, false),
             ("shop/vite", false, 5173, false),
             ("shop/django", false, 8000, false),
+            ("solr:9", false, 8983, true),
+            // From cookiecutter/cookiecutter-django and laravel/sail.
+            ("axllent/mailpit", false, 8025, true),
+            ("shop_local_flower", false, 5555, false),
+            ("sail-8.4/app", false, 80, false),
+            ("mysql/mysql-server:8.0", false, 3306, true),
         ] {
             assert_eq!(is_inner_port(image, writes_database, port), expected, "{image} {port}");
         }

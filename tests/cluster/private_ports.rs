@@ -79,6 +79,8 @@ fn ports_of_databases_are_private_in_services_and_plain_containers() {
     wait_for_value("the opened port", true, || reaches(&public, 5433));
     assert!(!skep(&manager, "service update --env-add A=1 db").err.contains("admits only"));
     assert!(!skep(&manager, "problems").out.contains("open to the internet"));
+    skep(&manager, "service update --label-rm skep.stack.open-ports open").ok();
+    wait_for_value("the port without its label", false, || reaches(&public, 6379));
     skep(&manager, "service update --publish-add published=5433,target=5433,clients=private db").ok();
     wait_for_value("the closed port", false, || reaches(&public, 5433));
 }

@@ -100,6 +100,10 @@ pub(super) async fn update(
     request_warnings.extend(specs::confine(store, request.spec.as_mut(), false)?);
     let mut spec = check_spec(store, request.spec, "update service request")?;
     let live = store.read().service_by_name(spec.name.as_str()).cloned();
+    // Docker's client sends the labels of its files. Any other client has removed the label on purpose.
+    if let Some(live) = live.as_ref().filter(|_| request.deployed_with.is_some()) {
+        spec.keep_opened_ports(&live.spec);
+    }
     request_warnings.extend(specs::close_inner_ports(&mut spec, live.as_ref().map(|live| &live.spec)));
     network::renew_tasks_for_routes(&store.read(), &mut spec);
     if request.deployed_with.is_some() {

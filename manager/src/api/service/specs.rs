@@ -59,9 +59,6 @@ pub(super) fn confine(
 
 /// Makes the inner ports of a spec private, outside of a deploy. Returns a warning for each one that closes now.
 pub(super) fn close_inner_ports(spec: &mut ServiceSpec, live: Option<&ServiceSpec>) -> Vec<String> {
-    if let Some(live) = live {
-        spec.keep_opened_ports(live);
-    }
     let closed = spec.close_inner_ports(live);
     let warning = |port: &PortConfig| {
         let (target, name, command) = (port.target, &spec.name, spec.clients_command(port, "all"));
