@@ -11,6 +11,12 @@ use crate::images::{owners, records};
 use skep_manager_state::store::State;
 use skep_manager_swarm::data::DataView;
 
+/// The owners of the common images of databases. `library` has the official ones.
+const PUBLISHERS: &str = "library bitnami bitnamilegacy linuxserver pgvector postgis timescale supabase immich-app \
+    tensorchord paradedb valkey redis dragonflydb eqalpha percona mysql mongodb mssql clickhouse cockroachdb elasticsearch \
+    opensearchproject getmeili typesense apache confluentinc minio rustfs chrislusf dxflrs qdrant semitechnologies \
+    milvusdb chromadb manticoresearch";
+
 /// The image that a database has not taken.
 #[derive(Debug)]
 pub struct SkippedImage {
@@ -50,11 +56,17 @@ fn written_name(spec: &ServiceSpec) -> &str {
     spec.settings().written_image().filter(|label| familiar(label) == familiar(image)).unwrap_or(image)
 }
 
+fn is_published(image: &str) -> bool {
+    let Ok(reference) = ImageReference::parse(image) else { return false };
+    let owner = reference.path().rsplit('/').nth(1).unwrap_or_default();
+    PUBLISHERS.split(' ').any(|known| known == owner)
+}
+
 /// Like [`keep`], for a deploy. The label makes a problem of an image that a team may have pushed itself, and expects to
-/// run. An official image changes without its users.
+/// run. A published image changes without its users.
 pub fn keep_in_deploy(state: &State, spec: &mut ServiceSpec) -> Option<SkippedImage> {
     let skipped = keep(state, spec)?;
-    if !ImageReference::parse(&skipped.name).is_ok_and(|it| it.path().starts_with("library/")) {
+    if !is_published(&skipped.name) {
         spec.labels.insert(KEPT_IMAGE_LABEL.to_owned(), digest(&spec.task.container)?.to_owned());
     }
     Some(skipped)

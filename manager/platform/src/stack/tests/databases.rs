@@ -70,8 +70,10 @@ fn only_a_database_on_a_file_server_waits_for_its_lost_node() {
 }
 
 #[test]
-fn kept_digest_is_recorded_unless_the_image_is_an_official_one() {
-    for (image, is_recorded) in [("postgres:17", false), ("registry.test/shop/db", true)] {
+fn kept_digest_is_recorded_unless_the_image_is_a_published_one() {
+    for (image, is_recorded) in
+        [("postgres:17", false), ("pgvector/pgvector:pg17", false), ("registry.test/shop/db", true)]
+    {
         let mut world = world();
         let kept = |world: &World| {
             let spec = &world.state.service_by_name("db").unwrap().spec;
