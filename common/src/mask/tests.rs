@@ -80,6 +80,11 @@ fn ordinary_words_stay() {
         ("REDIS_KEY_PREFIX=laravel_database_", "GET laravel_database_user"),
         ("ACCESS_TOKEN_TTL=86400000", "expires in 86400000"),
         ("PASSWORD_RESET_URL=https://shop.test/reset", "see https://shop.test/reset"),
+        // From testdrivenio/django-on-docker, laravel/laravel, wagtail/bakerydemo and docker/awesome-compose.
+        ("SQL_PASSWORD=hello_django", "using settings 'hello_django.settings'"),
+        ("REDIS_PASSWORD=null", "{\"user\":null}"),
+        ("POSTGRES_PASSWORD=changeme", "see docs/changeme.md"),
+        ("DATABASE_PASSWORD=/run/secrets/db-password", "cannot read /run/secrets/db-password"),
         ("A=1", "https://host:443,status=200,user=ann@example.com"),
     ] {
         assert_eq!(hide(&[variable], "", text), text, "{variable}");
@@ -95,6 +100,7 @@ fn secrets_in_variables_and_structured_files_are_hidden() {
     let account = serde_json::json!({"type": "service_account", "private_key": pem}).to_string();
     for (variable, file, secret) in [
         ("DB_PASSWORD_PROD=prod-pass-1234", "", "prod-pass-1234"),
+        ("DATABASE_URL=postgresql://app:!ChangeMe!@database:5432/app", "", "!ChangeMe!"),
         ("API_KEY_2=k2-abcdef-123456", "", "k2-abcdef-123456"),
         ("DB_PASSWORD=qzkvtrwaxmpl", "", "qzkvtrwaxmpl"),
         ("DB_PASSWORD=correct-horse-battery", "", "correct-horse-battery"),
