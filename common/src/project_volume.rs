@@ -15,6 +15,9 @@ pub const FOLLOWED_LABEL: &str = "skep.stack.followed-paths";
 /// The name of the only file in a volume that stands for a file.
 pub const FILE_NAME: &str = "skep-file";
 
+/// The name of the file in a seed that lists the paths that git ignores, as a JSON array.
+pub const IGNORED_NAME: &str = ".skep-ignored";
+
 /// The folder of a container that has the seeds. A seed is an image mount with the first files of a
 /// volume.
 pub const SEED_FOLDER: &str = "/.skep-seeds/";

@@ -416,6 +416,33 @@ fn writable_project_folder_follows_each_deploy_and_a_folder_that_git_ignores_sta
 }
 
 #[test]
+fn project_folder_keeps_its_ignored_files_and_its_old_code_after_a_failed_migration() {
+    if !can_run() {
+        return;
+    }
+    let swarm = swarm(0);
+    let user = Checkout::new(&swarm, "user", "--role deployer --stack shop");
+    let order = "depends_on: {migrate: {condition: service_completed_successfully}}";
+    let services = format!(
+        "services:\n  app: {{image: busybox, {IDLE}, volumes: ['.:/code'], {order}}}\n  \
+         migrate: {{image: busybox, command: sh /code/main, restart: 'no', volumes: ['.:/code']}}"
+    );
+    user.write("compose.yaml", &services);
+    user.shell(
+        "git init -q; mkdir media; printf 'media\\ndb' >.gitignore; echo one | tee media/photo >db; echo : v1 >main",
+    );
+    user.skep("stack deploy shop").ok();
+    let show = "echo $(cat /code/main /code/db /code/media/photo)";
+    expect_output(&swarm, "shop_app", &format!("echo rows >/code/db; {show}"), ": v1 rows one");
+    user.shell("rm -r media; echo : v2 >main");
+    user.skep("stack deploy shop").ok();
+    expect_output(&swarm, "shop_app", show, ": v2 rows one");
+    user.write("main", "exit 1");
+    has(&user.skep("stack deploy shop").err, "shop_migrate");
+    expect_output(&swarm, "shop_app", show, ": v2 rows one");
+}
+
+#[test]
 fn new_deployer_leaves_a_running_stack_unconfined_and_says_so() {
     if !can_run() {
         return;

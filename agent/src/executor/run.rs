@@ -244,6 +244,9 @@ impl RuntimeExecutor {
         self.networks.close_ports(task);
         Box::pin(self.networks.withdraw_from_edge(task)).await;
         self.look_after_exit(task, Some(&exit)).await;
+        if (1..128).contains(&exit.code) {
+            Box::pin(self.return_project_files(task)).await;
+        }
         self.with_cause_of_kill(task, Exited { error: self.supervisor.ended(task).or(exit.error), ..exit })
     }
 
@@ -336,7 +339,11 @@ impl Executor for RuntimeExecutor {
         Box::pin(self.take_image_volumes(task)).await?;
         Box::pin(self.follow_project(task)).await?;
         self.inventory.before_start(task).await?;
-        self.run_steps(task).await
+        let result = self.run_steps(task).await;
+        if result.is_err() {
+            Box::pin(self.return_project_files(task)).await;
+        }
+        result
     }
 
     async fn start(&self, task: TaskId) -> Result<Started, ExecError> {

@@ -1,6 +1,9 @@
 //! Asks git about the files of a project.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use skep_proto::model::follow::COMMIT_LEN;
@@ -15,20 +18,56 @@ pub(crate) fn commit_of(folder: &Path) -> Option<String> {
     commit_in(&String::from_utf8_lossy(&output.stdout))
 }
 
-/// Returns whether git tracks a file. Without a repository or the program `git`, it does not.
-pub(crate) fn is_tracked(file: &Path) -> bool {
-    let Some((folder, name)) = file.parent().zip(file.file_name()) else { return false };
+/// Git cannot read a repository, or is not installed.
+#[derive(Debug)]
+pub(crate) struct NoAnswer;
+
+/// Returns the paths that `git ls-files` prints in a folder, or `None` outside of a repository.
+fn list(folder: &Path, arguments: &[&OsStr]) -> Result<Option<BTreeSet<PathBuf>>, NoAnswer> {
+    if !folder.ancestors().any(|parent| parent.join(".git").exists()) {
+        return Ok(None);
+    }
     let mut git = Command::new("git");
-    git.args(["--literal-pathspecs", "ls-files", "--error-unmatch", "--"]).arg(name).current_dir(folder);
-    git.stdin(Stdio::null()).output().is_ok_and(|output| output.status.success())
+    git.args(["--literal-pathspecs", "ls-files", "-z"]).args(arguments).current_dir(folder).stdin(Stdio::null());
+    let output = git.output().ok().filter(|output| output.status.success()).ok_or(NoAnswer)?;
+    let names = output.stdout.split(|byte| *byte == 0).filter(|name| !name.is_empty());
+    Ok(Some(names.map(|name| OsStr::from_bytes(name).into()).collect()))
 }
 
-/// Returns whether git ignores all files in a folder, except hidden ones such as `.gitkeep`. Without a repository or the
-/// program `git`, it does not.
-pub(crate) fn ignores_files_in(folder: &Path) -> bool {
-    let mut git = Command::new("git");
-    git.args(["ls-files", "--cached", "--others", "--exclude-standard", "--", ".", ":(exclude,glob)**/.*"]);
-    git.current_dir(folder).stdin(Stdio::null()).output().is_ok_and(|it| it.status.success() && it.stdout.is_empty())
+/// Returns whether git tracks a file.
+pub(crate) fn is_tracked(file: &Path) -> Result<bool, NoAnswer> {
+    let Some((folder, name)) = file.parent().zip(file.file_name()) else { return Ok(false) };
+    Ok(list(folder, &["--".as_ref(), name])?.is_some_and(|paths| !paths.is_empty()))
+}
+
+/// The files in a folder that git does not ignore, by their relative paths.
+pub(crate) struct SourceFiles {
+    files: BTreeSet<PathBuf>,
+    /// The folders that have such a file. A hidden one, such as `.gitkeep`, does not count.
+    folders: BTreeSet<PathBuf>,
+}
+
+impl SourceFiles {
+    /// Returns `None` outside of a repository.
+    pub(crate) fn of(folder: &Path) -> Result<Option<Self>, NoAnswer> {
+        let Some(files) = list(folder, &["--cached", "--others", "--exclude-standard"].map(OsStr::new))? else {
+            return Ok(None);
+        };
+        let visible = files.iter().filter(|path| path.file_name().is_some_and(|it| !it.as_bytes().starts_with(b".")));
+        let folders = visible.flat_map(|path| path.ancestors().skip(1)).map(Path::to_owned).collect();
+        Ok(Some(Self { files, folders }))
+    }
+
+    /// Returns whether git ignores all files.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.folders.is_empty()
+    }
+
+    /// Returns whether git ignores a file, or all files of a folder, but not those of the folder above it.
+    pub(crate) fn begins_to_ignore(&self, path: &Path) -> bool {
+        let is_source = self.files.contains(path) || self.folders.contains(path);
+        !is_source && path.parent().is_some_and(|parent| self.folders.contains(parent))
+    }
 }
 
 fn commit_in(status: &str) -> Option<String> {

@@ -74,6 +74,26 @@ impl RuntimeExecutor {
         Ok(())
     }
 
+    /// Gives the volumes that a failed task has renewed the files of their newest other task. After a failed migration,
+    /// nothing replaces the old servers.
+    pub(super) async fn return_project_files(&self, task: TaskId) {
+        let Ok(failed) = self.containers.get(container_id(&self.runtime, task).as_str()) else { return };
+        let is_live = |it: &ContainerDetails| matches!(it.state, ContainerState::Created | ContainerState::Running);
+        for mount in failed.config.volumes.iter().filter(|mount| failed.config.lists(FOLLOWED_LABEL, mount)) {
+            let (volumes, mount) = (self.containers.volumes().clone(), mount.clone());
+            let users = volumes.get(&mount.name).into_iter().flat_map(|it| it.users).filter(|id| *id != failed.id);
+            let users = users.filter_map(|id| self.containers.get(&id).ok()).filter(is_live);
+            let Some(newest) = users.max_by_key(|it| it.created_ns) else { continue };
+            let renew = move || {
+                let (layers, path) = newest.config.seed_of(&mount)?;
+                volumes.renew(&mount.name, layers, path, OnChange::Keep).err()
+            };
+            if let Ok(Some(error)) = spawn_blocking(renew).await {
+                tracing::warn!(task.id = %task, %error, "a volume keeps the files of a failed task");
+            }
+        }
+    }
+
     /// Reports the named volumes that cover files of the image. Call it when the task is ready, because many programs
     /// copy these files at their start.
     pub(super) async fn compare_named_volumes(&self, task: TaskId) {

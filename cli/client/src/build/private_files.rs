@@ -13,7 +13,7 @@ use anyhow::bail;
 use parking_lot::Mutex;
 use skep_wire::build::{FolderEntry, FolderEntryKind, FolderQuery};
 
-use crate::git::is_tracked;
+use crate::git::{NoAnswer, is_tracked};
 
 /// A name with such an end is a pattern for an env file, or code.
 const OTHER_ENDS: [&str; 10] = ["example", "sample", "dist", "template", "tpl", "defaults", "schema", "js", "ts", "md"];
@@ -66,7 +66,7 @@ impl PrivateFiles {
                 && is_env_file(inner)
                 && !query.names(inner)
                 && has_content()
-                && !is_tracked(&root.join(inner))
+                && !is_tracked(&root.join(inner)).unwrap_or(false)
         };
         let open = entries.iter().map(|it| Path::new(OsStr::from_bytes(&it.path))).filter(is_open);
         let names = Vec::from_iter(open.map(|path| path.display().to_string()));
@@ -74,8 +74,12 @@ impl PrivateFiles {
             return Ok(());
         }
         let lines = |mark: &str| Vec::from_iter(names.iter().map(|name| format!("`{mark}{name}`"))).join(" and ");
+        let fact = match is_tracked(&root.join(&names[0])) {
+            Ok(_) => "git does not track",
+            Err(NoAnswer) => "`git ls-files` fails here, so it is unknown whether git tracks",
+        };
         bail!(
-            "git does not track {}, which may hold secrets; in {}, write the line {} to leave it out, or {} to include it",
+            "{fact} {}, which may hold secrets; in {}, write the line {} to leave it out, or {} to include it",
             names.join(", "),
             ignore_file.display(),
             lines(""),
@@ -114,6 +118,9 @@ mod tests {
             ".env/bin/python",
         ];
         assert_eq!(env_files.map(|path| is_env_file(Path::new(path))), [true; 5]);
+        // Git ignores these in laravel/laravel, testdrivenio/django-on-docker and ixartz/Next-js-Boilerplate.
+        let ignored = [".env.backup", ".env.prod.db", ".env.sentry-build-plugin"];
+        assert_eq!(ignored.map(|path| is_env_file(Path::new(path))), [true; 3]);
         assert_eq!(others.map(|path| is_env_file(Path::new(path))), [false; 11]);
     }
 }

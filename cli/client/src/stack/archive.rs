@@ -7,11 +7,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use ring::digest::{Context, SHA256};
-use skep_common::project_volume::FILE_NAME;
+use skep_common::project_volume::{FILE_NAME, IGNORED_NAME};
 use skep_compose::LocalFiles;
 use tar::{Builder, EntryType, Header};
 
 use crate::format::units::binary_size;
+use crate::git::SourceFiles;
 
 /// Limits of one mount. A larger one is refused, because it is probably the data of a program.
 const BYTES_MAX: u64 = 1 << 30;
@@ -22,13 +23,15 @@ const TYPE_BITS: u32 = 0o170_000;
 const SYMLINK: u32 = 0o120_000;
 
 /// The files of one mount.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct MountedFiles {
     /// The source itself, and then all entries below it in a fixed order.
     entries: Vec<(PathBuf, Metadata)>,
     bytes: u64,
     /// Whether the files are the first content of a volume.
     is_seed: bool,
+    /// The relative paths at which git begins to ignore files.
+    ignored: Vec<String>,
 }
 
 /// The files that only make git keep an empty folder. Databases refuse a folder that has one.
@@ -76,7 +79,7 @@ fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
 impl MountedFiles {
     /// Lists `source` without `left_out`. Follows no symbolic link.
     pub(super) fn list(source: &Path, left_out: &[PathBuf]) -> io::Result<Self> {
-        let (mut files, mut open) = (Self { entries: Vec::new(), bytes: 0, is_seed: false }, vec![source.to_owned()]);
+        let (mut files, mut open) = (Self::default(), vec![source.to_owned()]);
         while let Some(path) = open.pop() {
             let metadata = fs::symlink_metadata(&path).map_err(with_path(&path))?;
             if path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".wh.")) {
@@ -110,6 +113,12 @@ impl MountedFiles {
         let top = self.entries[0].0.clone();
         self.entries.retain(|(path, metadata)| *path == top || metadata.is_dir() || !is_keep_file(path));
         Self { is_seed: true, ..self }
+    }
+
+    /// Adds the list of the paths that git ignores, for the node.
+    pub(super) fn name_ignored(&mut self, sources: &SourceFiles) {
+        let inner = self.entries.iter().filter_map(|(path, _)| path.strip_prefix(&self.entries[0].0).ok());
+        self.ignored = inner.filter(|it| sources.begins_to_ignore(it)).map(|it| it.to_string_lossy().into()).collect();
     }
 
     /// Returns whether an entry is a socket, a pipe or a device.
@@ -153,6 +162,13 @@ impl MountedFiles {
             let mut header = header(metadata, self.is_seed);
             header.set_mtime(if has_times { u64::try_from(metadata.mtime()).unwrap_or(0) } else { 0 });
             append(&mut archive, header, &name, (path, metadata)).map_err(with_path(path))?;
+        }
+        if !self.ignored.is_empty() {
+            let (mut header, list) = (header(&self.entries[0].1, false), serde_json::to_vec(&self.ignored)?);
+            header.set_mode(0o644);
+            header.set_size(list.len() as u64);
+            header.set_mtime(0);
+            archive.append_data(&mut header, top.join(IGNORED_NAME), &list[..])?;
         }
         archive.finish()
     }

@@ -22,7 +22,7 @@ use crate::docker::ApiRequest;
 use crate::docker::error::status;
 use crate::docker::transfer::archive_body;
 use crate::error::message;
-use crate::git::{ignores_files_in, is_tracked};
+use crate::git::{NoAnswer, SourceFiles, is_tracked};
 use crate::host_commands::is_client_only;
 use crate::output::{print, print_to_stderr};
 
@@ -59,7 +59,9 @@ pub(super) fn select(
     notices: &mut Notices,
 ) -> anyhow::Result<Vec<TravellingFiles>> {
     let RunningServices { all, data, is_on_node, .. } = running;
-    let is_ignored = &|folder: &str| !running.is_for_follower && ignores_files_in(Path::new(folder));
+    // Without an answer of git, a folder may be data.
+    let is_ignored =
+        &|folder: &str| sources(running, folder.as_ref()).map_or(true, |it| it.is_some_and(|it| it.is_empty()));
     let facts = PathFacts {
         services: all,
         nodes: data,
@@ -119,12 +121,12 @@ pub(super) fn select(
 
 /// Returns the secret files and the untracked env files of a deploy, which travel only if they are named.
 fn private_files(stack: &Stack, running: &RunningServices) -> Vec<PathBuf> {
-    private_among(stack, running, stack.remarks.env_files.keys())
+    private_among(stack, running, stack.remarks.env_files.keys(), |path| !is_tracked(path).unwrap_or(false))
 }
 
 /// Returns those of them whose values the deploy uses. A build stops at the others.
 pub(super) fn used_private_files(stack: &Stack, running: &RunningServices) -> Vec<PathBuf> {
-    private_among(stack, running, stack.remarks.used_env_files())
+    private_among(stack, running, stack.remarks.used_env_files(), |path| matches!(is_tracked(path), Ok(false)))
 }
 
 /// The files of a follower are all in git.
@@ -132,11 +134,12 @@ fn private_among<'a>(
     stack: &'a Stack,
     running: &RunningServices,
     env_files: impl Iterator<Item = &'a String>,
+    is_private: fn(&Path) -> bool,
 ) -> Vec<PathBuf> {
     if running.is_for_follower {
         return Vec::new();
     }
-    let untracked = env_files.map(|path| real_path(path)).filter(|path| path.is_file() && !is_tracked(path));
+    let untracked = env_files.map(|path| real_path(path)).filter(|path| path.is_file() && is_private(path));
     stack
         .remarks
         .secret_files
@@ -145,6 +148,10 @@ fn private_among<'a>(
         .filter(|path| path.is_file())
         .chain(untracked)
         .collect()
+}
+
+fn sources(running: &RunningServices, folder: &Path) -> Result<Option<SourceFiles>, NoAnswer> {
+    if running.is_for_follower { Ok(None) } else { SourceFiles::of(folder) }
 }
 
 /// Returns a path as the user knows it.
@@ -214,7 +221,13 @@ fn read(
     let source = fs::canonicalize(&mount.source).map_err(unreadable)?;
     let mut left_out = private_files(stack, running);
     left_out.push(real_path(&stack.folder).join(".git"));
-    let files = MountedFiles::list(&source, &left_out).map_err(unreadable)?;
+    let mut files = MountedFiles::list(&source, &left_out).map_err(unreadable)?;
+    if stack.follows(&mount.source)
+        && is_seed(mount)
+        && let Ok(Some(sources)) = sources(running, &source)
+    {
+        files.name_ignored(&sources);
+    }
     if files.has_special_file() {
         return Err(Obstacle::NodePath("a socket, a pipe or a device works only on its machine".to_owned()));
     }

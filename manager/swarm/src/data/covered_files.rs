@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use skep_proto::model::cache::cache_label;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::{Service, TaskState};
 use skep_proto::pb;
@@ -44,13 +45,19 @@ impl CoveringVolume<'_> {
         let (name, target) = (&self.service.spec.name, self.files.target.escape_debug());
         let file = self.path(self.files.changed.as_ref()?);
         // Only the note on an image names a newer file.
-        let for_data = match self.files.newer {
-            Some(_) => "mount a named volume there",
-            None => "give the mount \"x-skep: {send: true}\" in its long syntax",
+        let advice = match self.files.newer {
+            Some(_) => format!(
+                "mount a named volume there, or else give each task new ones with the service label `{}=true`",
+                cache_label(&self.files.target).escape_debug()
+            ),
+            None => {
+                "give the mount \"x-skep: {send: true}\" in its long syntax, or else let the program write elsewhere, \
+                     remove that file, and restart the service"
+                    .to_owned()
+            }
         };
         Some(format!(
-            "service {name} keeps the old files at {target}, because a task has changed {file}; if they are data, \
-             {for_data}, or else let the program write elsewhere, and undo that change"
+            "service {name} keeps the old files at {target}, because a task has changed {file}; if they are data, {advice}"
         ))
     }
 
@@ -76,8 +83,8 @@ impl CoveringVolume<'_> {
         let (name, target) = (&self.service.spec.name, self.files.target.escape_debug());
         let option = if stack_of(&self.service.spec.labels).is_some() { "`:nocopy`" } else { "`volume-nocopy`" };
         format!(
-            "the volume at {target} of service {name} hides {what}; remove the mount, let the program copy the files \
-             at its start, or accept this with {option} in the mount"
+            "the volume at {target} of service {name} hides {what}; if it holds data, add {option} to the mount, or else \
+             remove the mount, or let the program copy the files at its start"
         )
     }
 }

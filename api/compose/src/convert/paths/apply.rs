@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_common::project_volume::{FOLLOWED_LABEL, PATH_LABEL};
+use skep_common::project_volume::{FOLLOWED_LABEL, PATH_LABEL, lists_path};
 use skep_proto::model::backup_policy::PROJECT_DATA_LABEL;
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::pb::{self, MountKind};
@@ -31,6 +31,14 @@ impl Stack {
     #[must_use]
     pub fn unsent_paths(&self) -> &[(String, String)] {
         &self.unsent_paths
+    }
+
+    /// Returns whether a volume follows the client's folder at an absolute path. Call it after [`Stack::place_paths`].
+    #[must_use]
+    pub fn follows(&self, source: &str) -> bool {
+        let mut containers =
+            self.spec.services.iter().filter_map(|it| it.spec.as_ref()?.task.as_ref()?.container.as_ref());
+        containers.any(|it| lists_path(&it.labels, FOLLOWED_LABEL, &relative_name(&self.folder, source)))
     }
 
     /// Returns each bind mount of an awaited job whose source belongs to the project, with the job's name.

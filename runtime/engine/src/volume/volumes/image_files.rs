@@ -108,24 +108,46 @@ impl Volumes {
         let copy = self.staging(name, &data)?.join(format!("{DISCARDED}-{}", random_id()));
         fs::create_dir(&copy).map_err(file_error("create", &copy))?;
         let replaced = copy_from_image(source.layers, source.path, &copy).map_err(fill_error(name)).and_then(|_| {
-            let stored = exchange(&mut list, &file, &copy, &volume).and_then(|files| {
-                ImageFileList { image: Some(source.image.to_owned()), versions: vec![files] }.store(&file)
-            });
-            stored.map_err(file_error("renew the files in", &data))
+            exchange(&mut list, &file, (&copy, source.image), &volume).map_err(file_error("renew the files in", &data))
         });
         drop(remove_tree(&copy));
-        replaced.map(|()| ImageFiles::Current)
+        replaced
     }
 }
 
-/// Replaces the listed files by those in the directory `copy`. Returns the new ones that the volume has got.
-fn exchange(list: &mut ImageFileList, file: &Path, copy: &Path, volume: &OwnedFd) -> io::Result<FileStamps> {
+/// Replaces the listed files by those of an image in the directory `copy`.
+fn exchange(
+    list: &mut ImageFileList,
+    file: &Path,
+    (copy, image): (&Path, &str),
+    volume: &OwnedFd,
+) -> io::Result<ImageFiles> {
     let copy = OwnedFd::from(File::open(copy)?);
     let mut new = stamps(&copy)?;
-    if list.paths().next().is_none() && new.is_empty() {
-        return Ok(new);
+    // The other files of a database in the image must not join that of a task.
+    let has_no_files = list.paths().next().is_none();
+    let is_taken = |(path, next): &(&String, &String)| {
+        (has_no_files || logs_of(path).iter().any(|log| new.contains_key(log)))
+            && stamp(volume, Path::new(path)).is_ok_and(|found| found != **next && !list.owns(volume, path))
+    };
+    if let Some((path, _)) = new.iter().find(is_taken).filter(|_| list.image.is_some()) {
+        return Ok(ImageFiles::Changed(path.clone()));
     }
-    syncfs(&copy)?;
+    if !has_no_files || !new.is_empty() {
+        replace_files(list, file, (&copy, &new), volume)?;
+    }
+    new.retain(|path, next| stamp(volume, Path::new(path)).is_ok_and(|found| found == *next));
+    ImageFileList { image: Some(image.to_owned()), versions: vec![new] }.store(file)?;
+    Ok(ImageFiles::Current)
+}
+
+fn replace_files(
+    list: &mut ImageFileList,
+    file: &Path,
+    (copy, new): (&OwnedFd, &FileStamps),
+    volume: &OwnedFd,
+) -> io::Result<()> {
+    syncfs(copy)?;
     list.image = None;
     list.versions.push(new.clone());
     list.store(file)?;
@@ -135,20 +157,18 @@ fn exchange(list: &mut ImageFileList, file: &Path, copy: &Path, volume: &OwnedFd
             remove(volume, Path::new(path), &found)?;
         }
     }
-    for (path, next) in &new {
+    for (path, next) in new {
         // A file that has moved with its folder is no longer in the copy.
-        if next != FOLDER && list.owns(volume, path) && stamp(&copy, Path::new(path)).is_ok() {
-            let (from, name) = open_parent(&copy, Path::new(path))?;
+        if next != FOLDER && list.owns(volume, path) && stamp(copy, Path::new(path)).is_ok() {
+            let (from, name) = open_parent(copy, Path::new(path))?;
             if stamp(volume, Path::new(path))? != FOLDER {
                 renameat(from, name, open_parent(volume, Path::new(path))?.0, name)?;
             }
         } else {
-            add(&copy, volume, Path::new(path))?;
+            add(copy, volume, Path::new(path))?;
         }
     }
-    syncfs(volume)?;
-    new.retain(|path, next| stamp(volume, Path::new(path)).is_ok_and(|found| found == *next));
-    Ok(new)
+    Ok(syncfs(volume)?)
 }
 
 fn stamp(top: &OwnedFd, path: &Path) -> io::Result<String> {
@@ -191,7 +211,9 @@ mod tests {
         let volumes = Volumes::open(home.path(), Events::default()).unwrap();
         let data = volumes.create(NewVolume { name: "kept".to_owned(), ..NewVolume::default() }).unwrap().path;
         let layers = |image: &str| [home.path().join(image)];
-        [("one", FIRST), ("two", SECOND)].iter().for_each(|(image, files)| write(&layers(image)[0].join("app"), files));
+        [("one", FIRST), ("two", SECOND), ("logged", &[("db", "v3"), ("db-wal", "v3")])]
+            .iter()
+            .for_each(|(image, files)| write(&layers(image)[0].join("app"), files));
         volumes.fill("kept", &layers("one"), "/app").unwrap();
         volumes.keep("kept", BTreeMap::new(), true).unwrap();
         let follow = |image| {
@@ -225,6 +247,7 @@ mod tests {
             after(|data| write(data, &[("shape-wal", "rows")]), &["two"]).0,
             ImageFiles::Changed("shape".into())
         );
+        assert_eq!(after(|data| write(data, &[("db", "rows")]), &["logged"]).0, ImageFiles::Changed("db".into()));
         let removed = after(|data| fs::remove_file(data.join("shape")).unwrap(), &["two"]);
         assert_eq!(removed, (ImageFiles::Changed("shape".into()), "dep/index=v1 gone/index=v1".to_owned()));
     }

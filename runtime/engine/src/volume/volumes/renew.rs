@@ -5,11 +5,12 @@
 //! that a task has written is lost. The list moves and is restored with the files. It is written last, so
 //! the next run repeats an interrupted renewal.
 //!
-//! The files of a server change all together or not at all, because they may be those of a database.
+//! The files of a server change all together or not at all, because they may be those of a database. Each
+//! part that git ignores decides that by itself, and loses no file, because another checkout lacks it.
 //!
 //! Tasks control the content of the volume, so no call follows a symbolic link in it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -23,7 +24,9 @@ use rustix::fs::{
     renameat_with, statat, syncfs, unlinkat,
 };
 use rustix::io::Errno;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skep_common::project_volume::IGNORED_NAME;
 use skep_runtime::disk::remove_tree;
 use skep_runtime::files::copy_from_image;
 
@@ -50,8 +53,53 @@ pub(super) const FOLDER: &str = "folder";
 struct SentList {
     /// The directory of the image, whose name is the fingerprint of all files.
     seed: String,
-    /// The content of each path.
-    files: BTreeMap<String, String>,
+    files: SentFiles,
+    /// The paths that git has ignored.
+    #[serde(default)]
+    ignored: BTreeSet<String>,
+}
+
+/// The content of each path.
+type SentFiles = BTreeMap<String, String>;
+
+/// Files that change together.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum SentPart<'a> {
+    Project,
+    /// An ignored folder, or the folder of ignored files such as a database and its log.
+    Ignored(&'a str),
+}
+
+impl SentList {
+    fn part_of<'a>(&self, path: &'a str) -> SentPart<'a> {
+        let mut folders = path.match_indices('/').map(|(at, _)| &path[..at]);
+        match folders.find(|folder| self.ignored.contains(*folder)) {
+            Some(folder) => SentPart::Ignored(folder),
+            None if !self.ignored.contains(path) => SentPart::Project,
+            None => SentPart::Ignored(path.rsplit_once('/').map_or("", |(folder, _)| folder)),
+        }
+    }
+
+    /// Turns the list of new files into that of the files which the volume should have. Returns the file of the project
+    /// that a task has changed, if there is one.
+    fn settle(&mut self, old: &Self, volume: &OwnedFd) -> Option<String> {
+        self.ignored.extend(old.ignored.iter().filter(|path| !self.files.contains_key(*path)).cloned());
+        let (sent, mut kept) = (std::mem::take(&mut self.files), BTreeSet::new());
+        for path in old.files.keys().chain(sent.keys().filter(|path| !old.files.contains_key(*path))) {
+            let part = self.part_of(path);
+            if !kept.contains(&part) && is_changed(volume, path, [&old.files, &sent]) {
+                if part == SentPart::Project {
+                    return Some(path.clone());
+                }
+                kept.insert(part);
+            }
+        }
+        let stays = old.files.iter().filter(|(path, _)| self.part_of(path) != SentPart::Project);
+        let is_top = |path: &str, content: &str| content == FOLDER && self.ignored.contains(path);
+        let arrives = sent.iter().filter(|(path, it)| is_top(path, it) || !kept.contains(&self.part_of(path)));
+        self.files = stays.chain(arrives).map(|(path, content)| (path.clone(), content.clone())).collect();
+        None
+    }
 }
 
 /// The treatment of a volume in which a task has changed a file of the project.
@@ -91,28 +139,29 @@ pub(super) fn logs_of(path: &str) -> [String; 2] {
     ["-wal", ".wal"].map(|end| format!("{path}{end}"))
 }
 
-/// Returns a file of the old or the new project that a task has written.
-fn changed_file(volume: &OwnedFd, old: &BTreeMap<String, String>, new: &BTreeMap<String, String>) -> Option<String> {
-    let is_written = |path: &String| {
+/// Returns whether a task has written a file of the old or the new project.
+fn is_changed(volume: &OwnedFd, path: &str, [old, new]: [&SentFiles; 2]) -> bool {
+    let is_written = |path: &str| {
         let Ok(found) = content(volume, Path::new(path)) else { return false };
         let is_sent = [old, new].iter().any(|files| files.get(path) == Some(&found));
         !is_sent && (old.contains_key(path) || !was_filled(volume, Path::new(path)))
     };
-    let mut all = old.keys().chain(new.keys().filter(|path| !old.contains_key(*path)));
-    all.find(|path| is_written(path) || logs_of(path).iter().any(is_written)).cloned()
+    is_written(path) || logs_of(path).iter().any(|log| is_written(log))
 }
 
 /// Moves the new and changed files from the directory `copy` to the volume.
 fn merge(copy: &Path, volume: &OwnedFd, seed: &str, rule: OnChange) -> io::Result<ImageFiles> {
     let copy = rustix::fs::open(copy, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
-    let (old, new) = (read_list(volume).files, describe_all(&copy, content)?);
-    let files: BTreeMap<String, String> =
-        new.iter().map(|(path, content)| (path.to_string_lossy().into_owned(), content.clone())).collect();
+    let (old, mut new) = (read_list(volume), describe_all(&copy, content)?);
+    let files = new.iter().map(|(path, content)| (path.to_string_lossy().into_owned(), content.clone())).collect();
+    let mut next = SentList { seed: seed.to_owned(), files, ignored: read_json(&copy, IGNORED_NAME) };
     if rule == OnChange::Keep
-        && let Some(path) = changed_file(volume, &old, &files)
+        && let Some(path) = next.settle(&old, volume)
     {
         return Ok(ImageFiles::Changed(path));
     }
+    let (old, files) = (&old.files, &next.files);
+    new.retain(|path, content| files.get(&*path.to_string_lossy()) == Some(content));
     syncfs(&copy)?;
     for (path, sent) in old.iter().rev().filter(|(path, sent)| files.get(*path) != Some(*sent)) {
         if content(volume, Path::new(path)).is_ok_and(|found| found == *sent) {
@@ -133,15 +182,19 @@ fn merge(copy: &Path, volume: &OwnedFd, seed: &str, rule: OnChange) -> io::Resul
     let name = format!("{LIST_NAME}-{}", random_id());
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     let mut list = File::from(openat(&copy, &name, flags, Mode::from_raw_mode(0o644))?);
-    list.write_all(&serde_json::to_vec(&SentList { seed: seed.to_owned(), files })?)?;
+    list.write_all(&serde_json::to_vec(&next)?)?;
     list.sync_all()?;
     renameat(&copy, &name, volume, LIST_NAME)?;
     Ok(ImageFiles::Current)
 }
 
 fn read_list(volume: &OwnedFd) -> SentList {
+    read_json(volume, LIST_NAME)
+}
+
+fn read_json<T: DeserializeOwned + Default>(dir: &OwnedFd, name: &str) -> T {
     let read = || {
-        let list = open_file(volume, LIST_NAME.as_ref()).ok()?.take(LIST_BYTES_MAX);
+        let list = open_file(dir, name.as_ref()).ok()?.take(LIST_BYTES_MAX);
         serde_json::from_reader(io::BufReader::new(list)).ok()
     };
     read().unwrap_or_default()
@@ -338,6 +391,24 @@ mod tests {
             let result = send_by(OnChange::Keep, volume.path(), second);
             let wanted = changed.map_or(ImageFiles::Current, |path| ImageFiles::Changed(path.to_owned()));
             assert_eq!((result, read(volume.path()).as_str()), (wanted, expected), "{first}, {written}, {second}");
+        }
+    }
+
+    #[test]
+    fn part_that_git_ignores_holds_no_code_back_and_loses_no_file() {
+        let laptop = |files: &str| format!(r#"{IGNORED_NAME}=["db","db-wal","media","vendor","zip"] {files}"#);
+        for (written, second, expected) in [
+            ("db=9", laptop("a=2 db=2 db-wal=2 vendor/x=2"), "a=2 db=9 media= media/m=1 vendor= vendor/x=2"),
+            ("vendor/x=9", laptop("a=2 vendor/x=2 vendor/y=2"), "a=2 db=1 media= media/m=1 vendor= vendor/x=9"),
+            ("db=9", laptop("db=1 zip/z=2"), "db=9 media= media/m=1 vendor= vendor/x=1 zip= zip/z=2"),
+            ("db=9", "a=2".to_owned(), "a=2 db=9 media= media/m=1 vendor= vendor/x=1"),
+        ] {
+            let volume = tempfile::tempdir().unwrap();
+            send_by(OnChange::Keep, volume.path(), &laptop("a=1 db=1 media/m=1 vendor/x=1"));
+            write(volume.path(), written);
+            assert_eq!(send_by(OnChange::Keep, volume.path(), &second), ImageFiles::Current);
+            let files = read(volume.path());
+            assert!(files.ends_with(expected) && !files.contains(ASIDE), "{second}: {files}");
         }
     }
 }
