@@ -92,6 +92,8 @@ fn ordinary_words_stay() {
     let file = "database:\n  host: db.example.com\n  password: yaml-pass-778899\nproduction\nenvironment: production\n";
     let text = "database: db.example.com started in production, environment: production";
     assert_eq!(hide(&[], file, text), text);
+    let url = "https://oauth2.googleapis.com/token";
+    assert_eq!(hide(&[], &serde_json::json!({"token_uri": url}).to_string(), url), url);
 }
 
 #[test]

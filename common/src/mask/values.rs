@@ -209,7 +209,8 @@ pub(crate) fn is_secret_name(name: &str) -> bool {
 
 /// Returns whether a text is a path, or a URL without a login or a key.
 fn is_location(text: &str) -> bool {
-    let is_url = text.contains("://") && !text.contains(['@', '?']) && has_plain_words(text);
+    let mut names = text.split(['/', '.']).map(|name| name.strip_suffix(char::is_numeric).unwrap_or(name));
+    let is_url = text.contains("://") && !text.contains(['@', '?']) && names.all(has_plain_words);
     let is_path =
         text.contains('/') && (text.starts_with(['/', '.', '%']) || text.contains('.')) && has_plain_words(text);
     is_url || (is_path && !text.contains([':', '=', '+', '@']))
