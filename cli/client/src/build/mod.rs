@@ -19,5 +19,5 @@ mod session;
 pub(crate) use command::{BuilderCommand, manage, run};
 pub(crate) use flags::{BuildFlags, parse_secret};
 pub(crate) use job::{BuildJob, SecretSource, build};
-pub(crate) use private_files::PrivateFiles;
+pub(crate) use private_files::{PrivateFiles, is_env_file};
 pub(crate) use session::read_secret;

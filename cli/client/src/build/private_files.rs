@@ -74,12 +74,13 @@ impl PrivateFiles {
             return Ok(());
         }
         let lines = |mark: &str| Vec::from_iter(names.iter().map(|name| format!("`{mark}{name}`"))).join(" and ");
+        let them = if names.len() == 1 { "it" } else { "them" };
         let fact = match is_tracked(&root.join(&names[0])) {
             Ok(_) => "git does not track",
             Err(NoAnswer) => "`git ls-files` fails here, so it is unknown whether git tracks",
         };
         bail!(
-            "{fact} {}, which may hold secrets; in {}, write the line {} to leave it out, or {} to include it",
+            "{fact} {}, which may hold secrets; in {}, write {} to leave {them} out, or {} to include {them}",
             names.join(", "),
             ignore_file.display(),
             lines(""),
@@ -88,10 +89,10 @@ impl PrivateFiles {
     }
 }
 
-fn is_env_file(path: &Path) -> bool {
+pub(crate) fn is_env_file(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let mut words = name.split('.');
-    (name.starts_with(".env.") || name.ends_with(".env"))
+    (name.starts_with(".env.") || name.ends_with(".env") || name == ".envrc" || path.iter().any(|it| it == ".envs"))
         && !words.any(|word| OTHER_ENDS.contains(&word))
         && !path.iter().any(|folder| LIBRARY_FOLDERS.iter().any(|it| folder == *it))
 }
@@ -109,7 +110,6 @@ mod tests {
             ".env.dist",
             ".env.local.sample",
             "example.env",
-            ".envrc",
             "src/.env.d.ts",
             "src/vite-env.d.ts",
             "config/environment.rb",
@@ -118,9 +118,11 @@ mod tests {
             ".env/bin/python",
         ];
         assert_eq!(env_files.map(|path| is_env_file(Path::new(path))), [true; 5]);
-        // Git ignores these in laravel/laravel, testdrivenio/django-on-docker and ixartz/Next-js-Boilerplate.
-        let ignored = [".env.backup", ".env.prod.db", ".env.sentry-build-plugin"];
-        assert_eq!(ignored.map(|path| is_env_file(Path::new(path))), [true; 3]);
-        assert_eq!(others.map(|path| is_env_file(Path::new(path))), [false; 11]);
+        // Git ignores these in laravel/laravel, testdrivenio/django-on-docker, ixartz/Next-js-Boilerplate,
+        // rubyforgood/casa and cookiecutter/cookiecutter-django.
+        let ignored =
+            [".env.backup", ".env.prod.db", ".env.sentry-build-plugin", ".envrc", ".envs/.production/.django"];
+        assert_eq!(ignored.map(|path| is_env_file(Path::new(path))), [true; 5]);
+        assert_eq!(others.map(|path| is_env_file(Path::new(path))), [false; 10]);
     }
 }
