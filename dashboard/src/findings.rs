@@ -31,7 +31,8 @@ fn item(view: &ClusterView<'_>, problem: &Finding) -> Html {
 }
 
 fn reason(text: &str) -> Html {
-    html! { @if text.contains('\n') { .output { pre { (text) } } } @else { (prose(text)) } }
+    let (cause, output) = text.split_once('\n').unwrap_or((text, ""));
+    html! { (prose(cause)) @if !output.is_empty() { .output { pre { (output) } } } }
 }
 
 fn button(view: &ClusterView<'_>, offer: &Offer) -> Html {

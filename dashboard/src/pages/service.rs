@@ -168,14 +168,15 @@ fn runs(service: &str, job: &pb::JobStatus) -> Html {
         let lines =
             super::timeline::lines_between(service, run.started_at, (run.ended_at != 0).then_some(run.ended_at));
         [
-            html! { (run.iteration) " " a href=(lines) { "Logs" } },
+            run.iteration.to_html(),
             badge(run_state(run)),
             time(run.started_at),
             took,
             prose(&run.message),
+            html! { a href=(lines) { "Logs" } },
         ]
     });
-    table(["Run", "State", "Started", "Duration", "Reason"], rows)
+    table(["Run", "State", "Started", "Duration", "Reason", ""], rows)
 }
 
 async fn history(view: &ClusterView<'_>, service: &ServiceSummary) -> Result<Html, Status> {

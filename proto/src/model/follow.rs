@@ -163,10 +163,16 @@ impl pb::FollowedStack {
     /// Returns the state of the newest commit in words, with a pause.
     #[must_use]
     pub fn state_text(&self) -> String {
+        if self.pause.is_none() && self.newest_commit() != self.short_commit() {
+            return format!("held back; {} {}", self.short_commit(), self.own_state_text());
+        }
+        self.release_text()
+    }
+
+    /// Returns the state of the last release in words, with a pause.
+    #[must_use]
+    pub fn release_text(&self) -> String {
         let own = match self.state() {
-            _ if self.pause.is_none() && self.newest_commit() != self.short_commit() => {
-                return format!("held back; {} {}", self.short_commit(), self.own_state_text());
-            }
             _ if self.pause.is_none() => return self.own_state_text().to_owned(),
             FollowState::Deployed | FollowState::Replaced => "paused".to_owned(),
             _ => format!("paused, {}", self.own_state_text()),

@@ -250,7 +250,7 @@ fn progress_line(entry: &pb::FollowedStack) -> Option<String> {
     let pb::FollowedStack { stack, author, subject, .. } = entry;
     let commit =
         if author.is_empty() { String::new() } else { format!(" {} ({author}: {subject})", entry.short_commit()) };
-    (entry.state() != FollowState::Dormant).then(|| format!("{stack}: {}{commit}", entry.state_text()))
+    (entry.state() != FollowState::Dormant).then(|| format!("{stack}: {}{commit}", entry.release_text()))
 }
 
 /// Returns the error for a stack that has not reached a goal.
@@ -300,6 +300,6 @@ fn failure(entry: &pb::FollowedStack, goal: FollowGoal) -> Option<anyhow::Error>
             };
             Some(anyhow!("run the newest commit in stack {stack}: {why}; {stored}{way_out}"))
         }
-        _ => Some(anyhow!("deploy commit {commit} of stack {stack}: its state is \"{}\"", entry.state_text())),
+        _ => Some(anyhow!("deploy commit {commit} of stack {stack}: its state is \"{}\"", entry.release_text())),
     }
 }
