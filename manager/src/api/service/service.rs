@@ -103,6 +103,7 @@ pub(super) async fn update(
     // Docker's client sends the labels of its files. Any other client has removed the label on purpose.
     if let Some(live) = live.as_ref().filter(|_| request.deployed_with.is_some()) {
         spec.keep_opened_ports(&live.spec);
+        request_warnings.extend(specs::docker_deploy_warnings(&store.read(), live, &spec));
     }
     request_warnings.extend(specs::close_inner_ports(&mut spec, live.as_ref().map(|live| &live.spec)));
     network::renew_tasks_for_routes(&store.read(), &mut spec);

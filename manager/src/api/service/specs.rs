@@ -1,6 +1,10 @@
 //! Completes the specs in requests with defaults, and with the rules of time zones.
 
+use skep_manager_state::store::State;
+use skep_manager_swarm::data::covering_volumes;
 use skep_proto::convert::ConvertError;
+use skep_proto::model::Service;
+use skep_proto::model::exposure::OPEN_PORTS_LABEL;
 use skep_proto::model::{PortConfig, ServiceSpec};
 use skep_proto::pb::{self, Zeros};
 
@@ -67,6 +71,23 @@ pub(super) fn close_inner_ports(spec: &mut ServiceSpec, live: Option<&ServiceSpe
         )
     };
     closed.iter().map(warning).collect()
+}
+
+/// Returns the warnings for an update by `docker stack deploy`. It prints none for a new service, and waits for no task.
+pub(super) fn docker_deploy_warnings(state: &State, live: &Service, spec: &ServiceSpec) -> Vec<String> {
+    let stays_closed = |port: &&PortConfig| live.spec_version == 1 && port.is_private && spec.is_inner_port(port);
+    let mut warnings = Vec::from_iter(spec.ports.iter().filter(stays_closed).map(|PortConfig { target, .. }| {
+        format!(
+            "port {target} of service {} admits only the nodes and private networks; `{OPEN_PORTS_LABEL}: \"{target}\"` in \
+             `deploy.labels` opens it to all",
+            spec.name
+        )
+    }));
+    let (old, new) = (&live.spec.task.container, &spec.task.container);
+    if (&old.image, &old.image_digest) != (&new.image, &new.image_digest) && old.mounts == new.mounts {
+        warnings.extend(covering_volumes(state, live).iter().filter_map(|it| it.old_files().or_else(|| it.notice())));
+    }
+    warnings
 }
 
 /// Completes a spec that replaces the spec of the service with its name, and returns the warnings.
