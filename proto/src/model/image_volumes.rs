@@ -86,7 +86,7 @@ impl pb::ServiceSpec {
             let parent = targets.iter().filter(|target| path.starts_with(&format!("{target}/"))).max();
             let parent = parent.map(|it| format!(", which the mount at {} does not cover", it.escape_debug()));
             format!(
-                "service {} has an anonymous volume at the VOLUME {}{}{effect}; for data, {}; for a cache, {}",
+                "service {} has an anonymous volume at the VOLUME {}{}{effect}; for data, {}; for a cache, {}; files of the image need neither",
                 self.name,
                 path.escape_debug(),
                 parent.unwrap_or_default(),

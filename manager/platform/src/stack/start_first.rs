@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use skep_proto::model::cache::cache_label;
 use skep_proto::model::container::CONTAINER_PREFIX;
 use skep_proto::model::data::is_system_path;
 use skep_proto::model::{HealthTest, Mode, Mount, PublishMode, Service, ServiceSpec, Task, TaskSpec, TaskState};
@@ -27,6 +28,8 @@ enum StopFirstReason<'a> {
     Data(&'a str),
     /// The mount with this target holds the files of a server, for which no advice applies.
     Database(&'a str),
+    /// The tasks pass an anonymous volume at this path on.
+    Anonymous(&'a str),
     ImageVolume,
     HostPort,
     Device,
@@ -46,6 +49,12 @@ impl StopFirstReason<'_> {
                 target.escape_debug()
             ),
             Self::Database(target) => format!("it keeps its data in {}", target.escape_debug()),
+            Self::Anonymous(target) => format!(
+                "its tasks pass the volume at {} on; if each may start with the files of the image, add \
+                 `{}: \"true\"` to `deploy.labels`, or else {accept}",
+                target.escape_debug(),
+                cache_label(target).escape_debug()
+            ),
             Self::ImageVolume => {
                 format!("its image has a VOLUME; mount a tmpfs there if the files are of no value, or {accept}")
             }
@@ -77,7 +86,11 @@ fn conflict(spec: &ServiceSpec) -> Option<StopFirstReason<'_>> {
         Some(StopFirstReason::SingleTask)
     } else if let Some(mount) = task.writable_mounts().find(|mount| !is_harmless(mount)) {
         let is_server = holds_state(spec, &mount.target) && !is_system_path(Path::new(&mount.source));
-        Some(if is_server { StopFirstReason::Database(&mount.target) } else { StopFirstReason::Data(&mount.target) })
+        Some(match &mount.target {
+            target if is_server => StopFirstReason::Database(target),
+            target if mount.source.is_empty() => StopFirstReason::Anonymous(target),
+            target => StopFirstReason::Data(target),
+        })
     } else if shares_network || spec.ports.iter().any(|port| port.mode == PublishMode::Host) {
         Some(StopFirstReason::HostPort)
     } else if !task.container.privileges.devices.is_empty() {
