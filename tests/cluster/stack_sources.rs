@@ -411,8 +411,12 @@ fn writable_project_folder_follows_each_deploy_and_a_folder_that_git_ignores_sta
     }
     has(&user.skep("problems").out, "shop_app runs with old files");
     expect_output(&swarm, "shop_app", &format!("rm -f /code/settings; {show}"), "v2 own v1");
+    user.skep("service restart shop_app").ok();
+    expect_output(&swarm, "shop_app", "echo $(cat /code/main /code/settings)", "v5 v5");
     assert_eq!(release("v6"), "");
     expect_output(&swarm, "shop_app", show, "v6 own v1");
+    user.skep("stack rollback --to 1 shop").ok();
+    expect_output(&swarm, "shop_app", "[ /code/main -ot /code/own ] || cat /code/main", "v1");
 }
 
 #[test]

@@ -122,7 +122,7 @@ fn builds_get_tracked_env_files_and_ask_about_the_others() {
     git("init -q");
     git("add .env");
     let file = format!("services:\n  web: {{build: ., command: [sleep, 1d], env_file: .env, {QUICK}}}\n");
-    let advice = "write the line `.env.local` to leave it out, or `!.env.local` to include it";
+    let advice = "write `.env.local` to leave it out, or `!.env.local` to include it";
     for refused in [stack(node, "deploy --build", &file), skep(node, &format!("build {}", folder.display()))] {
         assert!(refused.code == 1 && refused.err.contains(advice), "{refused:?}");
     }
@@ -158,7 +158,7 @@ fn anonymous_volume_follows_its_image_until_a_task_changes_a_file_of_it() {
     assert_eq!(run("cat dep .cache"), "v2+own\n");
     skep(node, "stack rollback shop").ok();
     assert_eq!(run("cat dep .cache; echo +patch >>dep"), "v1+own\n");
-    let warning = release("v3 is longer");
+    let warning = release("v2");
     assert!(warning.contains("because a task has changed /app/node_modules/dep"), "{warning}");
     assert_eq!(run("cat dep .cache"), "v1+patch\n+own\n");
 }

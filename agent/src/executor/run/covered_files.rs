@@ -34,13 +34,14 @@ impl RuntimeExecutor {
             let mut notes = Vec::new();
             for mount in &mounts {
                 let source = ImageDirectory { image: &image.id, layers: &image.layers, path: &mount.target };
-                let changed = match volumes.follow_image(&mount.name, source).map_err(failure)? {
-                    ImageFiles::Current => continue,
-                    ImageFiles::Changed(path) => Some(path),
-                    ImageFiles::Unlisted => None,
-                };
-                if let Ok(CoveredDirectory::Newer(path)) = volumes.covered(&mount.name, source) {
-                    notes.push(CoveredMount { newer: Some(path), changed, ..note(task, mount) });
+                match volumes.follow_image(&mount.name, source).map_err(failure)? {
+                    ImageFiles::Changed(path) => notes.push(CoveredMount { changed: Some(path), ..note(task, mount) }),
+                    ImageFiles::Unlisted
+                        if let Ok(CoveredDirectory::Newer(path)) = volumes.covered(&mount.name, source) =>
+                    {
+                        notes.push(CoveredMount { newer: Some(path), ..note(task, mount) });
+                    }
+                    ImageFiles::Current | ImageFiles::Unlisted => {}
                 }
             }
             Ok::<_, ExecError>(notes)

@@ -175,6 +175,18 @@ fn volume_follows_a_folder_that_has_filled_it_unless_that_is_data() {
 }
 
 #[test]
+fn data_in_a_project_keeps_its_tasks_and_a_covered_folder_is_not_sent() {
+    let (services, all): (_, &[_]) =
+        ("db ./data/pg:/d; web .:/app /app/node_modules ./data/pg:/app/data/pg", &[(".", Folder)]);
+    let [first, second] = [1, 2].map(|count| play(&[("/ann", services, all), ("/bob", services, all)][..count], &[]));
+    assert_eq!(first.container("db"), second.container("db"));
+    assert_eq!(second.container("web").mounts.last().unwrap().source, "sent:/bob");
+    assert_eq!(Vec::from_iter(second.covered_folders("/bob")), ["node_modules"]);
+    let shared = play(&[("/ann", "web .:/app /app/node_modules; worker .:/app", all)], &[]);
+    assert!(shared.covered_folders("/ann").is_empty());
+}
+
+#[test]
 fn sent_file_never_becomes_a_folder_or_a_path() {
     let first: Deploy<'_> = ("/ann", "db ./a.ini:/i", &[("a.ini", File)]);
     check(&[

@@ -121,6 +121,10 @@ impl MountedFiles {
         self.ignored = inner.filter(|it| sources.begins_to_ignore(it)).map(|it| it.to_string_lossy().into()).collect();
     }
 
+    pub(super) fn regular_files(&self) -> impl Iterator<Item = &Path> {
+        self.entries.iter().filter(|(_, it)| it.is_file()).map(|(path, _)| path.as_path())
+    }
+
     /// Returns whether an entry is a socket, a pipe or a device.
     pub(super) fn has_special_file(&self) -> bool {
         self.entries.iter().any(|(_, it)| !it.is_file() && !it.is_dir() && !it.is_symlink())

@@ -34,7 +34,11 @@ impl Notices {
 
     /// Prints a text after its `level`, unless it is known.
     pub(super) fn print(&mut self, text: &str, level: &str) -> anyhow::Result<()> {
-        if self.add(text) { print_to_stderr(&format!("{level}: {text}")) } else { Ok(()) }
+        if !self.found.contains(&notice_id(text)) && self.add(text) {
+            print_to_stderr(&format!("{level}: {text}"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Prints the new remarks on the files. Each edit changes their lines, so only the number of equal ones counts.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use skep_api::diff::{self, DiffLine};
+use skep_common::project_volume::SEED_FOLDER;
 use skep_compose::Stack;
 use skep_proto::model::{Mode, PortConfig, PublishMode, ServiceSpec};
 use skep_proto::pb::{self, StackAction};
@@ -121,9 +122,13 @@ pub(super) fn describe(stack: &Stack, plan: &pb::StackPlan) -> String {
 fn details(step: &pb::StackStep) -> Vec<String> {
     let read = |spec: &Option<pb::ServiceSpec>| ServiceSpec::try_from(spec.clone()?).ok();
     match (read(&step.before), read(&step.after)) {
-        (Some(before), Some(after)) => {
+        (Some(mut before), Some(mut after)) => {
+            let [old, new] = [&mut before, &mut after].map(|spec| {
+                Vec::from_iter(spec.task.container.mounts.extract_if(.., |it| it.target.starts_with(SEED_FOLDER)))
+            });
+            let files = (old != new).then(|| "other files of the project".to_owned());
             let new_ports = after.ports.iter().filter(|port| !before.ports.contains(port));
-            differences(&before, &after).into_iter().chain(new_ports.map(port_text)).collect()
+            differences(&before, &after).into_iter().chain(files).chain(new_ports.map(port_text)).collect()
         }
         (None, Some(new)) => {
             let count = if let Mode::Replicated { replicas } = new.mode {

@@ -17,6 +17,7 @@ use skep_wire::build::StoredFiles;
 use super::archive::{MountedFiles, local_files};
 use super::notices::Notices;
 use super::running::{RunningServices, container, containers_mut};
+use crate::build::is_env_file;
 use crate::connect::Daemon;
 use crate::docker::ApiRequest;
 use crate::docker::error::status;
@@ -89,13 +90,7 @@ pub(super) fn select(
         let may_stay = *is_on_node && !mount.is_required && !has_travelled && !is_seed(mount);
         match found {
             Ok(mut files) => {
-                let source = real_path(&mount.source);
-                for file in private_files(stack, running).iter().filter(|it| it.starts_with(&source) && **it != source)
-                {
-                    let name = shown_name(stack, file);
-                    let text = format!(
-                        "{name} may hold secrets, so {title} is sent without it; a mount of the file itself sends it"
-                    );
+                for text in secret_notices(stack, running, &files, &real_path(&mount.source)) {
                     notices.print(&text, "NOTICE")?;
                 }
                 files.users.push((mount.service.clone(), mount.target.clone()));
@@ -117,6 +112,25 @@ pub(super) fn select(
         }
     }
     Ok(selected.into_values().collect())
+}
+
+/// Names the files with secrets that a folder is sent without, and the other untracked env files, which it has.
+fn secret_notices(stack: &Stack, running: &RunningServices, files: &TravellingFiles, source: &Path) -> Vec<String> {
+    let (title, private) = (&files.title, private_files(stack, running));
+    let left_out = private.iter().filter(|it| it.starts_with(source) && *it != source).map(|file| {
+        let name = shown_name(stack, file);
+        format!("{name} may hold secrets, so {title} is sent without it; a mount of the file itself sends it")
+    });
+    let is_own = |file: &&Path| {
+        !running.is_for_follower
+            && file.strip_prefix(source).is_ok_and(is_env_file)
+            && !is_tracked(file).unwrap_or(false)
+    };
+    let sent = files.files.regular_files().filter(is_own).map(|file| {
+        let name = shown_name(stack, file);
+        format!("{title} is sent with {name}, which git does not track; if the tasks must not read it, move it away")
+    });
+    left_out.chain(sent).collect()
 }
 
 /// Returns the secret files and the untracked env files of a deploy, which travel only if they are named.
@@ -221,6 +235,10 @@ fn read(
     let source = fs::canonicalize(&mount.source).map_err(unreadable)?;
     let mut left_out = private_files(stack, running);
     left_out.push(real_path(&stack.folder).join(".git"));
+    // The folder stays, because a read-only mount needs the place of the inner one.
+    let covered = stack.covered_folders(&mount.source).into_iter().map(|inner| source.join(inner));
+    let contents = covered.flat_map(fs::read_dir).flatten().flatten();
+    left_out.extend(contents.map(|entry| entry.path()));
     let mut files = MountedFiles::list(&source, &left_out).map_err(unreadable)?;
     if stack.follows(&mount.source)
         && is_seed(mount)

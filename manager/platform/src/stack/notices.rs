@@ -46,12 +46,14 @@ impl StackDraft<'_> {
         }
     }
 
-    /// Names the volumes of a service that will hide the files of its next image.
+    /// Names the volumes of a service that will hide the files of its next image. A deploy instead ends with the facts.
     pub(super) fn announce_covered_files(&mut self, spec: &ServiceSpec) {
         let Some(live) = self.state.service_by_name(spec.name.as_str()) else { return };
-        let is_due = live.spec.task.container.mounts == spec.task.container.mounts;
+        if self.known_notices.is_some() || live.spec.task.container.mounts != spec.task.container.mounts {
+            return;
+        }
         for text in covering_volumes(self.state, live).iter().filter_map(CoveringVolume::notice) {
-            self.notice_once(spec.name.as_str(), &text, is_due);
+            self.notice_for(spec.name.as_str(), &text);
         }
     }
 

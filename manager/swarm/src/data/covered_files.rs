@@ -5,7 +5,7 @@ use std::path::Path;
 
 use skep_proto::model::cache::cache_label;
 use skep_proto::model::stack::stack_of;
-use skep_proto::model::{Service, TaskState};
+use skep_proto::model::{Mount, Service, TaskState};
 use skep_proto::pb;
 
 use skep_manager_state::store::State;
@@ -26,7 +26,7 @@ pub fn covering_volumes<'a>(state: &'a State, service: &'a Service) -> Vec<Cover
         let reported =
             task.node.and_then(|id| state.node(id)).into_iter().flat_map(|it| &it.description.data.marks.covered);
         for files in reported.filter(|it| it.task.parse().is_ok_and(|id| task.id.eq(&id))) {
-            if files.newer.is_some() || !by_target.contains_key(files.target.as_str()) {
+            if files.newer.is_some() || files.changed.is_some() || !by_target.contains_key(files.target.as_str()) {
                 by_target.insert(&files.target, files);
             }
         }
@@ -39,38 +39,31 @@ impl CoveringVolume<'_> {
         Path::new(&self.files.target).join(file).to_string_lossy().escape_debug().to_string()
     }
 
+    fn is_anonymous(&self) -> bool {
+        let is_named = |it: &Mount| Path::new(&it.target) == Path::new(&self.files.target) && !it.source.is_empty();
+        !self.service.spec.task.container.mounts.iter().any(is_named)
+    }
+
     /// Returns the facts and the advice, if the change of a task keeps the files of an earlier release.
     #[must_use]
     pub fn old_files(&self) -> Option<String> {
         let (name, target) = (&self.service.spec.name, self.files.target.escape_debug());
         let file = self.path(self.files.changed.as_ref()?);
-        // Only the note on an image names a newer file.
-        let advice = match self.files.newer {
-            Some(_) => format!(
-                "mount a named volume there, or else give each task new ones with the service label `{}=true`",
-                cache_label(&self.files.target).escape_debug()
-            ),
-            None => {
-                "give the mount \"x-skep: {send: true}\" in its long syntax, or else let the program write elsewhere, \
-                     remove that file, and restart the service"
-                    .to_owned()
-            }
+        let advice = if self.is_anonymous() {
+            self.anonymous_advice()
+        } else {
+            "if they are data, give the mount \"x-skep: {send: true}\" in its long syntax, or else let the program write \
+             elsewhere, remove that file, and restart the service"
+                .to_owned()
         };
-        Some(format!(
-            "service {name} keeps the old files at {target}, because a task has changed {file}; if they are data, {advice}"
-        ))
+        Some(format!("service {name} keeps the old files at {target}, because a task has changed {file}; {advice}"))
     }
 
     /// Returns the warning, if the tasks lack newer files.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
-        let newer = || {
-            self.files
-                .newer
-                .as_ref()
-                .map(|file| self.hides(&format!("newer files of its image, such as {}", self.path(file))))
-        };
-        self.old_files().or_else(newer)
+        let hides = |file: &String| self.hides(&format!("newer files of its image, such as {}", self.path(file)));
+        self.old_files().or_else(|| self.files.newer.as_ref().map(hides))
     }
 
     /// Returns the notice before a change of the image, unless the volume follows it.
@@ -79,12 +72,28 @@ impl CoveringVolume<'_> {
         self.files.changed.is_none().then(|| self.hides("files of its image, so their changes do not arrive"))
     }
 
+    fn anonymous_advice(&self) -> String {
+        format!(
+            "if they are data, mount a named volume there, or else give each task new ones with the service label `{}=true`",
+            cache_label(&self.files.target).escape_debug()
+        )
+    }
+
     fn hides(&self, what: &str) -> String {
         let (name, target) = (&self.service.spec.name, self.files.target.escape_debug());
-        let option = if stack_of(&self.service.spec.labels).is_some() { "`:nocopy`" } else { "`volume-nocopy`" };
-        format!(
-            "the volume at {target} of service {name} hides {what}; if it holds data, add {option} to the mount, or else \
-             remove the mount, or let the program copy the files at its start"
-        )
+        let named = |option: &str, removal: &str| {
+            format!(
+                "if it holds data, add `{option}` to the mount, or else let the program copy the files at its start, or \
+                 remove the mount{removal}"
+            )
+        };
+        let advice = match stack_of(&self.service.spec.labels) {
+            _ if self.is_anonymous() => self.anonymous_advice(),
+            Some(_) => {
+                named(":nocopy", &format!(" and give `skep stack deploy` the option `--allow-new-data={name}` once"))
+            }
+            None => named("volume-nocopy", ""),
+        };
+        format!("the volume at {target} of service {name} hides {what}; {advice}")
     }
 }

@@ -41,6 +41,22 @@ impl Stack {
         containers.any(|it| lists_path(&it.labels, FOLLOWED_LABEL, &relative_name(&self.folder, source)))
     }
 
+    /// Returns the folders in a relative path that no task sees, because each has another mount there, such as `node_modules`.
+    #[must_use]
+    pub fn covered_folders(&self, source: &str) -> BTreeSet<&str> {
+        let covered_for = |user: &RelativeMount| {
+            let specs = self.spec.services.iter().flat_map(|it| &it.spec).filter(|it| it.name == user.service);
+            BTreeSet::from_iter(specs.flat_map(mounts).filter_map(|it| below(&user.target, &it.target)))
+        };
+        let users = self.relative_mounts.iter().filter(|it| it.source == source);
+        let mut covered = users.map(covered_for).reduce(|one, other| &one & &other).unwrap_or_default();
+        let parts = Vec::from_iter(self.relative_mounts.iter().filter_map(|it| below(source, &it.source)));
+        let overlaps =
+            |folder: &str, part: &str| !part.is_empty() && below(folder, part).or(below(part, folder)).is_some();
+        covered.retain(|folder| !folder.is_empty() && !parts.iter().any(|part| overlaps(folder, part)));
+        covered
+    }
+
     /// Returns each bind mount of an awaited job whose source belongs to the project, with the job's name.
     #[must_use]
     pub fn inputs_of_jobs(&self) -> Vec<(&str, &pb::Mount)> {
@@ -192,7 +208,11 @@ fn rewrite(spec: &mut pb::ServiceSpec, choices: &BTreeMap<&str, &PathChoice<'_>>
                     Renewal::Followed => _ = renewed.entry(FOLLOWED_LABEL).or_default().insert(&volume.path),
                     Renewal::Merged => _ = renewed.entry(SENT_LABEL).or_default().insert(&volume.path),
                 }
-                seeds.extend(volume.seed.as_deref().map(|seed| (&seed.target, seed)));
+                if let Some(seed) = volume.seed.as_deref()
+                    && (volume.renewal != Renewal::Never || !seeds.contains_key(&seed.target))
+                {
+                    seeds.insert(&seed.target, seed);
+                }
             }
             PathHome::Sent if mount.read_only => {}
             PathHome::Sent => {

@@ -78,9 +78,15 @@ fn choose_renewals(stack: &pb::StackSpec, choices: &mut [PathChoice<'_>], facts:
         let seed = if is_sent { Some(seed_of(path, &volume.name)) } else { volume.seed.clone() };
         let renewed = PathVolume { seed, renewal, ..volume.clone() };
         for choice in choices.iter_mut() {
-            if let PathHome::Volume(own, _) = &mut choice.home
-                && own.name == renewed.name
-            {
+            let PathHome::Volume(own, subpath) = &mut choice.home else { continue };
+            // A database in a part of the project needs no new task for new code.
+            let is_data = || match choice.path.local {
+                LocalFiles::Folder => (facts.is_ignored)(&choice.path.source),
+                local => !local.has_content(),
+            };
+            if own.name == renewed.name && renewal == Renewal::Followed && !subpath.is_empty() && is_data() {
+                own.renewal = Renewal::Never;
+            } else if own.name == renewed.name {
                 own.clone_from(&renewed);
             }
         }

@@ -5,17 +5,20 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, FileType, Stat, statat};
+use rustix::fs::FileType;
 use skep_runtime::files::look_into_image;
 
 use super::fill::fill_error;
-use super::renew::{FOLDER, content, describe_all, open_parent};
+use super::renew::{FOLDER, content, describe_all, stat};
 use super::{ImageDirectory, Volumes};
 use crate::volume::VolumeError;
 use crate::volume::directories::file_error;
 
 /// A start waits for the comparison. So after this many bytes, files with equal sizes count as equal.
 const COMPARED_BYTES_MAX: u64 = 32 << 20;
+
+/// A file counts with at least this size.
+const FILE_BYTES_MIN: u64 = 32 << 10;
 
 /// The files of an image below a mount. Empty and hidden files, such as `.gitkeep`, do not count.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,11 +45,6 @@ impl Volumes {
     }
 }
 
-fn stat(top: &OwnedFd, path: &Path) -> io::Result<Stat> {
-    let (dir, name) = open_parent(top, path)?;
-    Ok(statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)?)
-}
-
 fn compare(image: &OwnedFd, volume: &OwnedFd, created_s: u64) -> io::Result<CoveredDirectory> {
     let kind = |top: &OwnedFd, path: &Path| {
         let is_folder = FileType::from_raw_mode(stat(top, path)?.st_mode) == FileType::Directory;
@@ -64,7 +62,7 @@ fn compare(image: &OwnedFd, volume: &OwnedFd, created_s: u64) -> io::Result<Cove
             Ok(old) if (old.st_mtime, old.st_mtime_nsec) > (new.st_mtime, new.st_mtime_nsec) => false,
             Ok(old) if old.st_size != new.st_size => true,
             Ok(_) => {
-                compared += new.st_size.cast_unsigned();
+                compared += new.st_size.cast_unsigned().max(FILE_BYTES_MIN);
                 compared <= COMPARED_BYTES_MAX && content(volume, &path).ok() != Some(content(image, &path)?)
             }
         };

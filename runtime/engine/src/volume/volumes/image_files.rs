@@ -12,15 +12,16 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, FileType, renameat, statat, syncfs};
+use ring::digest::{SHA256, digest};
+use rustix::fs::{FileType, renameat, syncfs};
 use serde::{Deserialize, Serialize};
 use skep_common::disk::{if_exists, replace};
 use skep_runtime::disk::remove_tree;
-use skep_runtime::files::copy_from_image;
+use skep_runtime::files::{copy_from_image, look_into_image};
 
 use super::Volumes;
 use super::fill::{DISCARDED, fill_error};
-use super::renew::{FOLDER, add, describe_all, logs_of, open_parent, remove};
+use super::renew::{FOLDER, add, describe_all, logs_of, open_parent, remove, stat};
 use crate::random::random_id;
 use crate::volume::VolumeError;
 use crate::volume::directories::file_error;
@@ -56,6 +57,8 @@ type FileStamps = BTreeMap<String, String>;
 struct ImageFileList {
     /// The id of the image. `None` during a replacement.
     image: Option<String>,
+    /// The [`origin`] of its files.
+    origin: Option<String>,
     /// The files of that image. During a replacement, also those of the next ones.
     versions: Vec<FileStamps>,
 }
@@ -94,11 +97,16 @@ impl Volumes {
                 return Ok(ImageFiles::Unlisted);
             }
             let versions = vec![stamps(&volume).map_err(file_error("list", &data))?];
-            let list = ImageFileList { image: Some(source.image.to_owned()), versions };
+            let list = ImageFileList { image: Some(source.image.to_owned()), origin: origin(source), versions };
             return list.store(&file).map(|()| ImageFiles::Current).map_err(file_error("write", &file));
         };
         match &list.image {
             Some(image) if image == source.image => return Ok(ImageFiles::Current),
+            // Most releases keep the layer with a folder such as `node_modules`.
+            Some(_) if list.origin.is_some() && list.origin == origin(source) => {
+                list.image = Some(source.image.to_owned());
+                return list.store(&file).map(|()| ImageFiles::Current).map_err(file_error("write", &file));
+            }
             Some(_) if let Some(path) = list.paths().find(|path| list.is_changed(&volume, path)) => {
                 return Ok(ImageFiles::Changed(path.clone()));
             }
@@ -108,18 +116,34 @@ impl Volumes {
         let copy = self.staging(name, &data)?.join(format!("{DISCARDED}-{}", random_id()));
         fs::create_dir(&copy).map_err(file_error("create", &copy))?;
         let replaced = copy_from_image(source.layers, source.path, &copy).map_err(fill_error(name)).and_then(|_| {
-            exchange(&mut list, &file, (&copy, source.image), &volume).map_err(file_error("renew the files in", &data))
+            exchange(&mut list, &file, (&copy, source), &volume).map_err(file_error("renew the files in", &data))
         });
         drop(remove_tree(&copy));
         replaced
     }
 }
 
+/// Returns a hash that is equal only if two images have their files from the same layers. The time of the last change
+/// of a file's status is that of its unpacking, so an image cannot choose it.
+fn origin(source: ImageDirectory<'_>) -> Option<String> {
+    let unpacked_at = |top: &OwnedFd, path: &Path| {
+        let found = stat(top, path)?;
+        let is_folder = FileType::from_raw_mode(found.st_mode) == FileType::Directory;
+        Ok(if is_folder {
+            FOLDER.to_owned()
+        } else {
+            format!("{} {}.{}", found.st_ino, found.st_ctime, found.st_ctime_nsec)
+        })
+    };
+    let files = look_into_image(source.layers, source.path, |top| describe_all(top, unpacked_at)).ok()??.ok()?;
+    Some(hex::encode(digest(&SHA256, &serde_json::to_vec(&files).ok()?)))
+}
+
 /// Replaces the listed files by those of an image in the directory `copy`.
 fn exchange(
     list: &mut ImageFileList,
     file: &Path,
-    (copy, image): (&Path, &str),
+    (copy, source): (&Path, ImageDirectory<'_>),
     volume: &OwnedFd,
 ) -> io::Result<ImageFiles> {
     let copy = OwnedFd::from(File::open(copy)?);
@@ -137,7 +161,7 @@ fn exchange(
         replace_files(list, file, (&copy, &new), volume)?;
     }
     new.retain(|path, next| stamp(volume, Path::new(path)).is_ok_and(|found| found == *next));
-    ImageFileList { image: Some(image.to_owned()), versions: vec![new] }.store(file)?;
+    ImageFileList { image: Some(source.image.to_owned()), origin: origin(source), versions: vec![new] }.store(file)?;
     Ok(ImageFiles::Current)
 }
 
@@ -172,8 +196,7 @@ fn replace_files(
 }
 
 fn stamp(top: &OwnedFd, path: &Path) -> io::Result<String> {
-    let (dir, name) = open_parent(top, path)?;
-    let found = statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+    let found = stat(top, path)?;
     Ok(match FileType::from_raw_mode(found.st_mode) {
         FileType::Directory => FOLDER.to_owned(),
         _ => format!("{} {}.{}", found.st_size, found.st_mtime, found.st_mtime_nsec),
@@ -210,7 +233,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let volumes = Volumes::open(home.path(), Events::default()).unwrap();
         let data = volumes.create(NewVolume { name: "kept".to_owned(), ..NewVolume::default() }).unwrap().path;
-        let layers = |image: &str| [home.path().join(image)];
+        let layers = |image: &str| [home.path().join(image.trim_end_matches(" again"))];
         [("one", FIRST), ("two", SECOND), ("logged", &[("db", "v3"), ("db-wal", "v3")])]
             .iter()
             .for_each(|(image, files)| write(&layers(image)[0].join("app"), files));
@@ -250,6 +273,11 @@ mod tests {
         assert_eq!(after(|data| write(data, &[("db", "rows")]), &["logged"]).0, ImageFiles::Changed("db".into()));
         let removed = after(|data| fs::remove_file(data.join("shape")).unwrap(), &["two"]);
         assert_eq!(removed, (ImageFiles::Changed("shape".into()), "dep/index=v1 gone/index=v1".to_owned()));
+    }
+
+    #[test]
+    fn image_with_the_same_layer_needs_no_replacement() {
+        assert_eq!(after(|data| write(data, &[("dep/index", "own")]), &["one again"]).0, ImageFiles::Current);
     }
 
     #[test]

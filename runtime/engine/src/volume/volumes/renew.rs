@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 
 use ring::digest::{Context, SHA256};
 use rustix::fs::{
-    AtFlags, Dir, FileType, Mode, OFlags, RenameFlags, ResolveFlags, openat, openat2, readlinkat, renameat,
-    renameat_with, statat, syncfs, unlinkat,
+    AtFlags, Dir, FileType, Mode, OFlags, RenameFlags, ResolveFlags, Stat, Timespec, Timestamps, UTIME_NOW, openat,
+    openat2, readlinkat, renameat, renameat_with, statat, syncfs, unlinkat, utimensat,
 };
 use rustix::io::Errno;
 use serde::de::DeserializeOwned;
@@ -94,6 +94,15 @@ impl SentList {
                 kept.insert(part);
             }
         }
+        let new = sent.iter().filter(|(path, it)| old.files.get(*path) != Some(*it));
+        for part in BTreeSet::from_iter(new.map(|(path, _)| self.part_of(path))) {
+            if let SentPart::Ignored(folder) = part
+                && self.ignored.contains(folder)
+                && has_other_files(volume, folder.as_ref(), [&old.files, &sent])
+            {
+                kept.insert(part);
+            }
+        }
         let stays = old.files.iter().filter(|(path, _)| self.part_of(path) != SentPart::Project);
         let is_top = |path: &str, content: &str| content == FOLDER && self.ignored.contains(path);
         let arrives = sent.iter().filter(|(path, it)| is_top(path, it) || !kept.contains(&self.part_of(path)));
@@ -149,6 +158,16 @@ fn is_changed(volume: &OwnedFd, path: &str, [old, new]: [&SentFiles; 2]) -> bool
     is_written(path) || logs_of(path).iter().any(|log| is_written(log))
 }
 
+/// Returns whether tasks have added files to a folder, which makes it data. A hidden one, such as `.cache`, does not count.
+fn has_other_files(volume: &OwnedFd, folder: &Path, lists: [&SentFiles; 2]) -> bool {
+    let Ok(entries) = open_directory(volume, folder).and_then(Dir::new) else { return false };
+    entries.flatten().filter(|entry| !entry.file_name().to_bytes().starts_with(b".")).any(|entry| {
+        let path = folder.join(OsStr::from_bytes(entry.file_name().to_bytes()));
+        let sent = lists.iter().find_map(|files| files.get(&*path.to_string_lossy()));
+        sent.is_none_or(|content| content == FOLDER && has_other_files(volume, &path, lists))
+    })
+}
+
 /// Moves the new and changed files from the directory `copy` to the volume.
 fn merge(copy: &Path, volume: &OwnedFd, seed: &str, rule: OnChange) -> io::Result<ImageFiles> {
     let copy = rustix::fs::open(copy, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
@@ -171,9 +190,16 @@ fn merge(copy: &Path, volume: &OwnedFd, seed: &str, rule: OnChange) -> io::Resul
     for (path, sent) in new.iter().filter(|(_, sent)| *sent != FOLDER) {
         let listed = old.get(&*path.to_string_lossy());
         if listed == Some(sent) {
-            // An unchanged file does not return if a task has removed it.
-            remove(&copy, path, sent)?;
-        } else if content(volume, path).is_ok_and(|found| found != *sent && found != FOLDER) {
+            // An unchanged file that a task has removed returns only if it is a server's code.
+            if rule == OnChange::Merge || next.part_of(&path.to_string_lossy()) != SentPart::Project {
+                remove(&copy, path, sent)?;
+            }
+            continue;
+        }
+        if listed.is_some() {
+            touch(&copy, path)?;
+        }
+        if content(volume, path).is_ok_and(|found| found != *sent && found != FOLDER) {
             put_aside(volume, path, listed.is_some())?;
         }
     }
@@ -181,7 +207,7 @@ fn merge(copy: &Path, volume: &OwnedFd, seed: &str, rule: OnChange) -> io::Resul
     syncfs(volume)?;
     let name = format!("{LIST_NAME}-{}", random_id());
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-    let mut list = File::from(openat(&copy, &name, flags, Mode::from_raw_mode(0o644))?);
+    let mut list = File::from(openat(&copy, &name, flags, Mode::from_raw_mode(0o600))?);
     list.write_all(&serde_json::to_vec(&next)?)?;
     list.sync_all()?;
     renameat(&copy, &name, volume, LIST_NAME)?;
@@ -209,6 +235,11 @@ fn open_directory(top: &OwnedFd, path: &Path) -> rustix::io::Result<OwnedFd> {
 pub(super) fn open_parent<'p>(top: &OwnedFd, path: &'p Path) -> rustix::io::Result<(OwnedFd, &'p OsStr)> {
     let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
     Ok((open_directory(top, parent)?, name))
+}
+
+pub(super) fn stat(top: &OwnedFd, path: &Path) -> io::Result<Stat> {
+    let (dir, name) = open_parent(top, path)?;
+    Ok(statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
 fn kind(dir: &OwnedFd, name: &OsStr) -> rustix::io::Result<FileType> {
@@ -275,8 +306,13 @@ pub(super) fn remove(top: &OwnedFd, path: &Path, content: &str) -> io::Result<()
 /// Returns whether a path has come from the project, in a volume that was filled without a list. The times of such
 /// files are whole seconds, unlike those of the files that tasks write.
 fn was_filled(volume: &OwnedFd, path: &Path) -> bool {
-    let found = open_parent(volume, path).and_then(|(dir, name)| statat(&dir, name, AtFlags::SYMLINK_NOFOLLOW));
-    found.is_ok_and(|it| it.st_mtime_nsec == 0)
+    stat(volume, path).is_ok_and(|it| it.st_mtime_nsec == 0)
+}
+
+/// Gives a file the present time, as git does. Programs and browsers would otherwise take that of a rollback for old.
+fn touch(top: &OwnedFd, path: &Path) -> io::Result<()> {
+    let ((dir, name), now) = (open_parent(top, path)?, Timespec { tv_sec: 0, tv_nsec: UTIME_NOW });
+    Ok(utimensat(dir, name, &Timestamps { last_access: now, last_modification: now }, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
 /// Gives a file of the project a hidden name.
@@ -377,7 +413,7 @@ mod tests {
     fn files_of_a_server_change_all_together_or_not_at_all() {
         for (first, written, second, changed, expected) in [
             ("a=1 b=1", "log=9", "a=2 c=2", None, "a=2 c=2 log=9"),
-            ("a=1 pid=1", "pid=", "a=2 pid=1", None, "a=2"),
+            ("a=1 b=1", "b=", "a=2 b=1", None, "a=2 b=1"),
             // An interrupted renewal.
             ("a=1 b=1", "a=2 b=", "a=2 b=2", None, "a=2 b=2"),
             ("a=1 db=1", "db=9", "a=2 db=1", Some("db"), "a=1 db=9"),
@@ -401,6 +437,9 @@ mod tests {
             ("db=9", laptop("a=2 db=2 db-wal=2 vendor/x=2"), "a=2 db=9 media= media/m=1 vendor= vendor/x=2"),
             ("vendor/x=9", laptop("a=2 vendor/x=2 vendor/y=2"), "a=2 db=1 media= media/m=1 vendor= vendor/x=9"),
             ("db=9", laptop("db=1 zip/z=2"), "db=9 media= media/m=1 vendor= vendor/x=1 zip= zip/z=2"),
+            ("media/up=9", laptop("media/n=2"), "db=1 media= media/m=1 media/up=9 vendor= vendor/x=1"),
+            ("zip/b/own=9", laptop("zip/b/z=2"), "vendor/x=1 zip= zip/b= zip/b/own=9"),
+            ("vendor/.cache=9", laptop("vendor/x=2"), "vendor= vendor/.cache=9 vendor/x=2"),
             ("db=9", "a=2".to_owned(), "a=2 db=9 media= media/m=1 vendor= vendor/x=1"),
         ] {
             let volume = tempfile::tempdir().unwrap();
