@@ -18,6 +18,9 @@ use crate::yaml::{Value, YamlNode};
 /// at the first line of the list or mapping.
 const ENTRIES_MAX: usize = 100;
 
+/// A longer list or mapping is not searched at all, because each try converts all its entries.
+const SEARCHED_MAX: usize = 500;
+
 /// Maximum number of invalid services whose errors are traced to an exact line. Further errors are
 /// reported at the first line of their service.
 const SERVICES_MAX: usize = 8;
@@ -64,6 +67,9 @@ impl Project {
         }
         let (mut path, mut found): (Vec<usize>, Option<Place>) = (Vec::new(), None);
         loop {
+            if without(service, &path, SEARCHED_MAX).is_some() {
+                return found;
+            }
             let mut suspects: Vec<(bool, Place, usize)> = Vec::new();
             for position in 0..ENTRIES_MAX {
                 let Some((rest, place)) = without(service, &path, position) else { break };
