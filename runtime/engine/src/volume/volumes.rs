@@ -33,6 +33,7 @@ mod mounts;
 mod moves;
 mod renew;
 mod restores;
+mod sent_list;
 
 /// The volumes of this machine. Clones share the same state. Every call can block on disk I/O, or
 /// on the network if the volume is on a file server.

@@ -5,12 +5,9 @@
 //! that a task has written is lost. The list moves and is restored with the files. It is written last, so
 //! the next run repeats an interrupted renewal.
 //!
-//! The files of a server change all together or not at all, because they may be those of a database. Each
-//! part that git ignores decides that by itself, and loses no file, because another checkout lacks it.
-//!
 //! Tasks control the content of the volume, so no call follows a symbolic link in it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -25,12 +22,12 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use skep_common::project_volume::IGNORED_NAME;
 use skep_runtime::disk::remove_tree;
 use skep_runtime::files::copy_from_image;
 
 use super::fill::{DISCARDED, fill_error};
+use super::sent_list::{SentList, SentPart};
 use super::{ImageFiles, Volumes};
 use crate::random::random_id;
 use crate::volume::VolumeError;
@@ -47,69 +44,6 @@ const LIST_BYTES_MAX: u64 = 64 << 20;
 
 /// The content of a directory in the list.
 pub(super) const FOLDER: &str = "folder";
-
-/// The files that were sent last.
-#[derive(Default, Deserialize, Serialize)]
-struct SentList {
-    /// The directory of the image, whose name is the fingerprint of all files.
-    seed: String,
-    files: SentFiles,
-    /// The paths that git has ignored.
-    #[serde(default)]
-    ignored: BTreeSet<String>,
-}
-
-/// The content of each path.
-type SentFiles = BTreeMap<String, String>;
-
-/// Files that change together.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum SentPart<'a> {
-    Project,
-    /// An ignored folder, or the folder of ignored files such as a database and its log.
-    Ignored(&'a str),
-}
-
-impl SentList {
-    fn part_of<'a>(&self, path: &'a str) -> SentPart<'a> {
-        let mut folders = path.match_indices('/').map(|(at, _)| &path[..at]);
-        match folders.find(|folder| self.ignored.contains(*folder)) {
-            Some(folder) => SentPart::Ignored(folder),
-            None if !self.ignored.contains(path) => SentPart::Project,
-            None => SentPart::Ignored(path.rsplit_once('/').map_or("", |(folder, _)| folder)),
-        }
-    }
-
-    /// Turns the list of new files into that of the files which the volume should have. Returns the file of the project
-    /// that a task has changed, if there is one.
-    fn settle(&mut self, old: &Self, volume: &OwnedFd) -> Option<String> {
-        self.ignored.extend(old.ignored.iter().filter(|path| !self.files.contains_key(*path)).cloned());
-        let (sent, mut kept) = (std::mem::take(&mut self.files), BTreeSet::new());
-        for path in old.files.keys().chain(sent.keys().filter(|path| !old.files.contains_key(*path))) {
-            let part = self.part_of(path);
-            if !kept.contains(&part) && is_changed(volume, path, [&old.files, &sent]) {
-                if part == SentPart::Project {
-                    return Some(path.clone());
-                }
-                kept.insert(part);
-            }
-        }
-        let new = sent.iter().filter(|(path, it)| old.files.get(*path) != Some(*it));
-        for part in BTreeSet::from_iter(new.map(|(path, _)| self.part_of(path))) {
-            if let SentPart::Ignored(folder) = part
-                && self.ignored.contains(folder)
-                && has_other_files(volume, folder.as_ref(), [&old.files, &sent])
-            {
-                kept.insert(part);
-            }
-        }
-        let stays = old.files.iter().filter(|(path, _)| self.part_of(path) != SentPart::Project);
-        let is_top = |path: &str, content: &str| content == FOLDER && self.ignored.contains(path);
-        let arrives = sent.iter().filter(|(path, it)| is_top(path, it) || !kept.contains(&self.part_of(path)));
-        self.files = stays.chain(arrives).map(|(path, content)| (path.clone(), content.clone())).collect();
-        None
-    }
-}
 
 /// The treatment of a volume in which a task has changed a file of the project.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,26 +80,6 @@ impl Volumes {
 /// Returns the logs in which databases such as SQLite keep the changes of a file, before they change the file itself.
 pub(super) fn logs_of(path: &str) -> [String; 2] {
     ["-wal", ".wal"].map(|end| format!("{path}{end}"))
-}
-
-/// Returns whether a task has written a file of the old or the new project.
-fn is_changed(volume: &OwnedFd, path: &str, [old, new]: [&SentFiles; 2]) -> bool {
-    let is_written = |path: &str| {
-        let Ok(found) = content(volume, Path::new(path)) else { return false };
-        let is_sent = [old, new].iter().any(|files| files.get(path) == Some(&found));
-        !is_sent && (old.contains_key(path) || !was_filled(volume, Path::new(path)))
-    };
-    is_written(path) || logs_of(path).iter().any(|log| is_written(log))
-}
-
-/// Returns whether tasks have added files to a folder, which makes it data. A hidden one, such as `.cache`, does not count.
-fn has_other_files(volume: &OwnedFd, folder: &Path, lists: [&SentFiles; 2]) -> bool {
-    let Ok(entries) = open_directory(volume, folder).and_then(Dir::new) else { return false };
-    entries.flatten().filter(|entry| !entry.file_name().to_bytes().starts_with(b".")).any(|entry| {
-        let path = folder.join(OsStr::from_bytes(entry.file_name().to_bytes()));
-        let sent = lists.iter().find_map(|files| files.get(&*path.to_string_lossy()));
-        sent.is_none_or(|content| content == FOLDER && has_other_files(volume, &path, lists))
-    })
 }
 
 /// Moves the new and changed files from the directory `copy` to the volume.
@@ -226,7 +140,7 @@ fn read_json<T: DeserializeOwned + Default>(dir: &OwnedFd, name: &str) -> T {
     read().unwrap_or_default()
 }
 
-fn open_directory(top: &OwnedFd, path: &Path) -> rustix::io::Result<OwnedFd> {
+pub(super) fn open_directory(top: &OwnedFd, path: &Path) -> rustix::io::Result<OwnedFd> {
     let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH;
     openat2(top, Path::new(".").join(path), OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), resolve)
 }
@@ -305,7 +219,7 @@ pub(super) fn remove(top: &OwnedFd, path: &Path, content: &str) -> io::Result<()
 
 /// Returns whether a path has come from the project, in a volume that was filled without a list. The times of such
 /// files are whole seconds, unlike those of the files that tasks write.
-fn was_filled(volume: &OwnedFd, path: &Path) -> bool {
+pub(super) fn was_filled(volume: &OwnedFd, path: &Path) -> bool {
     stat(volume, path).is_ok_and(|it| it.st_mtime_nsec == 0)
 }
 
