@@ -25,6 +25,8 @@ pub struct MachineNetwork {
     own: BTreeMap<String, OwnInterface>,
 }
 
+const SHARED_RANGE: IpNet = IpNet::new_assert(IpAddr::V4(std::net::Ipv4Addr::new(192, 168, 128, 0)), 17);
+
 #[derive(Debug)]
 enum RangeUse {
     Interface(String),
@@ -97,14 +99,15 @@ impl MachineNetwork {
         private.map(|address| IpNet::new_assert(address, 16).trunc())
     }
 
-    /// Returns the private networks on interfaces with a public address. Other customers of the provider may be there.
+    /// Returns the private networks that the machine shares with other customers of its provider. Linode has one on the
+    /// interface with the public address.
     pub(crate) fn foreign_networks(&self) -> Vec<IpNet> {
         let own = self.used.iter().filter_map(|(net, used)| match used {
             RangeUse::Interface(name) => Some((name.as_str(), *net)),
             _ => None,
         });
         let trusted = private_addresses(&Vec::from_iter(own.clone().map(|(name, net)| (name, net.addr()))));
-        let foreign = own.filter(|(_, net)| is_private(net.addr()) && !trusted.contains(&net.addr()));
+        let foreign = own.filter(|(_, net)| SHARED_RANGE.contains(&net.addr()) && !trusted.contains(&net.addr()));
         foreign.map(|(_, net)| net.trunc()).collect()
     }
 

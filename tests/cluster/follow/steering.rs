@@ -40,7 +40,8 @@ fn rollback_stays_through_a_new_key_and_unrelated_commits() {
     let printed = CommandResult::of(child.wait_with_output().unwrap()).ok();
     assert!(printed.contains("Variables: added KEY") && !printed.contains("COPY"), "{printed}");
     assert_eq!([variable(manager, "shop_web", "KEY"), starts(manager, "shop")], [key, "1211"]);
-    assert_eq!(listed(manager, "shop"), format!("{good} paused; {unrelated} waits"));
+    assert_eq!(listed(manager, "shop"), format!("{unrelated} paused; {unrelated} waits"));
+    assert_eq!(manager.column(&["stack", "ls"], "{{.Runs}}"), [good]);
     let told = ["stack history shop", "audit", "stack env ls shop"].map(|line| skep(manager, line).ok());
     assert!(told.iter().all(|text| text.contains("KEY") && !text.contains("pa$$")), "{told:#?}");
 
