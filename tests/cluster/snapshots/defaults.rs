@@ -102,7 +102,7 @@ fn user_gets_the_key_and_the_pace_and_no_restore_that_brings_nothing_back() {
     skep(manager, "node update --availability pause m1").ok();
     deploy(manager, DATABASE, "");
     wait_for_start(worker, "new");
-    let good = snapshot(manager, "shop_data");
+    snapshot(manager, "shop_data");
     assert_eq!(manager.column(&["volume", "ls", "--cluster"], "{{.Pace}}"), ["every 5 minutes"]);
 
     assert_has(&skep(manager, "problems").out, "run `skep backup-target key nodes`");
@@ -118,7 +118,8 @@ fn user_gets_the_key_and_the_pace_and_no_restore_that_brings_nothing_back() {
     snapshot(manager, "shop_data");
     let unchanged = refusal();
     assert_has(&unchanged, "equals the present files, so nothing was changed");
-    assert_has(&unchanged, &format!("one of these: {good:.8} of "));
+    // The first scheduled snapshot has the same files, and may be the later one.
+    let (_, good) = unchanged.split_once("one of these: ").expect(&unchanged);
     fs::remove_file(file(worker, "shop_data", "seen")).unwrap();
     snapshot(manager, "shop_data");
     assert_has(&refusal(), "has no files, so nothing was changed");
