@@ -26,6 +26,7 @@ need_first_packages() {
   need bindfs bindfs
   need skopeo skopeo
   need setcap libcap2-bin
+  need strace strace
   need xz xz-utils
   need openssl openssl
 }

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::error::{RepoError, RepoErrorKind, Result};
 
 /// Enough for the recursion through the deepest tree.
-const STACK_BYTES: usize = 32 << 20;
+pub(crate) const STACK_BYTES: usize = 32 << 20;
 
 /// The progress of an operation. All clones show the same numbers.
 #[derive(Clone, Debug, Default)]

@@ -10,7 +10,7 @@ use super::precopy::{Cutoff, Precopy};
 use super::rehearsal::{EarlierPause, PauseOutlook, too_long};
 use super::scratch::WorkFolder;
 use super::settled::SettledFiles;
-use super::tracking::{Setback, Spool, TrackerLease};
+use super::tracking::{Setback, Spool, TrackerLease, TrackerUse};
 use super::upload::Uploader;
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::format::JsonTime;
@@ -20,7 +20,7 @@ use crate::format::JsonTime;
 const SHORT_LIMITS_MS: [u64; 13] = [100, 100, 100, 100, 100, 100, 100, 100, 200, 200, 200, 200, 1_000];
 
 /// After a pause in vain, the programs get this time to answer their clients.
-const OVERRUN_REST: Duration = Duration::from_millis(250);
+pub(super) const OVERRUN_REST: Duration = Duration::from_millis(250);
 
 /// A directory that waits for the pause.
 pub(super) struct PausedFolder<'a> {
@@ -78,7 +78,7 @@ fn attempt(
     // The directories share the pause, so one that is compared would lengthen it for all.
     if folders.iter().any(|folder| folder.is_tracked() || folder.needs_tracker()) {
         for PausedFolder { root, work, lease, .. } in &mut folders {
-            lease.iter_mut().try_for_each(|lease| lease.start(root, work))?;
+            lease.iter_mut().try_for_each(|lease| lease.start(root, work, TrackerUse::Snapshots))?;
         }
     }
     let (tracked, compared): (Vec<_>, Vec<_>) = folders.into_iter().partition(|folder| folder.is_tracked());

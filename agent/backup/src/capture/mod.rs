@@ -12,13 +12,15 @@
 //! 5. After the pause, `moment` uploads these changes and the trees. The snapshots come last.
 //!
 //! Without a pause, step 2 builds the trees. `streams` handles the sources that are no directories.
+//! `feed` sends such moments to a standby.
 //!
 //! A target that fails drops out in `upload`, and the others go on. Any failure of a source ends the
 //! whole run without a snapshot. Start reading in `run` and `attempt`.
 
 mod attempt;
 mod catalog;
-mod direct;
+pub(crate) mod direct;
+mod feed;
 mod moment;
 mod pause;
 mod precopy;
@@ -30,8 +32,9 @@ mod settled;
 mod streams;
 mod tracking;
 mod upload;
-mod walk;
+pub(crate) mod walk;
 
+pub use self::feed::{FeedRound, FeedVolume, StandbyFeed, StandbyLink};
 pub use self::request::{
     CaptureReport, CaptureRequest, CaptureSource, CaptureVolume, CapturedFolder, NamedFile, Pause,
 };

@@ -46,7 +46,10 @@ impl Pauser<'_> {
         work: impl FnOnce(&PauseLimit<'_>) -> Result<(), Setback>,
     ) -> Result<(), Setback> {
         let job = self.job;
-        job.check()?;
+        job.wait(async {
+            self.pause.take_turn().await;
+            Ok(())
+        })?;
         let limit = PauseLimit { job, start: Instant::now(), length };
         let frozen = job.runtime.block_on(self.pause.freeze(length));
         let result = frozen.map_err(Setback::Failed).and_then(|()| work(&limit));

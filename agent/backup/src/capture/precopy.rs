@@ -49,6 +49,12 @@ impl Cutoff {
         Self { margin: Duration::from_secs(60), ..Self::before_pause() }
     }
 
+    /// Returns this cutoff, or the live one if that is later.
+    pub(super) fn or_live(self) -> Self {
+        let live = Self::live();
+        if self.taken.elapsed() + self.margin < live.margin { self } else { live }
+    }
+
     pub(super) fn is_after_change(self, file: &Metadata) -> bool {
         // The clock may have been set back meanwhile.
         let start = self.time.min(SystemTime::now() - self.taken.elapsed());
@@ -56,12 +62,42 @@ impl Cutoff {
     }
 }
 
-pub(super) struct Precopy<'a> {
-    uploader: &'a mut Uploader,
-    catalog: CatalogWriter<'a>,
+/// Decides in one pass whose change time can be trusted.
+pub(super) struct ChangeTimes {
     cutoff: Cutoff,
     /// The number of synced files on each device.
     syncs: BTreeMap<u64, usize>,
+}
+
+impl ChangeTimes {
+    pub(super) fn new(cutoff: Cutoff) -> Self {
+        Self { cutoff, syncs: BTreeMap::new() }
+    }
+
+    pub(super) fn is_old(&self, metadata: &Metadata) -> bool {
+        self.cutoff.is_after_change(metadata)
+    }
+
+    /// Tries to ensure that any change from now on gives the file another change time.
+    pub(super) fn shows_next_change(&mut self, file: &File, metadata: &Metadata) -> bool {
+        if !self.is_old(metadata) {
+            return false;
+        }
+        let syncs = self.syncs.entry(metadata.dev()).or_default();
+        if *syncs > SINGLE_SYNCS_MAX {
+            return true;
+        }
+        let is_synced = fstatfs(file).is_ok_and(|disk| TRUSTED_FILESYSTEMS.contains(&disk.f_type))
+            && if *syncs < SINGLE_SYNCS_MAX { file.sync_data().is_ok() } else { syncfs(file).is_ok() };
+        *syncs += usize::from(is_synced);
+        is_synced
+    }
+}
+
+pub(super) struct Precopy<'a> {
+    uploader: &'a mut Uploader,
+    catalog: CatalogWriter<'a>,
+    times: ChangeTimes,
     /// The size of the files so far.
     position: u64,
     /// Whether no pause follows.
@@ -72,7 +108,7 @@ impl<'a> Precopy<'a> {
     pub(super) fn new(uploader: &'a mut Uploader, work: &'a WorkFolder, cutoff: Cutoff) -> Result<Self> {
         let catalog = CatalogWriter::new(work)?;
         uploader.hasher = Some(catalog.hasher);
-        Ok(Self { uploader, catalog, cutoff, syncs: BTreeMap::new(), position: 0, is_live: false })
+        Ok(Self { uploader, catalog, times: ChangeTimes::new(cutoff), position: 0, is_live: false })
     }
 
     /// Uploads the content of all files. The targets then have every piece of the returned catalog.
@@ -117,7 +153,7 @@ impl<'a> Precopy<'a> {
             Some(content) => progress(content.size).map(|()| content)?,
             None => {
                 let file = entry.open()?;
-                if !self.shows_next_change(&file, &entry.metadata) {
+                if !self.times.shows_next_change(&file, &entry.metadata) {
                     version = version.uncertain();
                 }
                 // The pause reads an uncertain file again, which is quicker from the page cache.
@@ -132,20 +168,5 @@ impl<'a> Precopy<'a> {
         job.count_file();
         let record = self.catalog.add(version, &content)?;
         Ok((content, (version != version.uncertain()).then_some(record)))
-    }
-
-    /// Tries to ensure that any change from now on gives the file another change time.
-    fn shows_next_change(&mut self, file: &File, metadata: &Metadata) -> bool {
-        if !self.cutoff.is_after_change(metadata) {
-            return false;
-        }
-        let syncs = self.syncs.entry(metadata.dev()).or_default();
-        if *syncs > SINGLE_SYNCS_MAX {
-            return true;
-        }
-        let is_synced = fstatfs(file).is_ok_and(|disk| TRUSTED_FILESYSTEMS.contains(&disk.f_type))
-            && if *syncs < SINGLE_SYNCS_MAX { file.sync_data().is_ok() } else { syncfs(file).is_ok() };
-        *syncs += usize::from(is_synced);
-        is_synced
     }
 }

@@ -20,6 +20,8 @@ type Content = Box<dyn Read + Send>;
 pub trait Pause: Send + Sync {
     /// Returns the longest time for which the writers may be frozen.
     fn limit(&self) -> Duration;
+    /// Waits until no other pause has these writers. The turn ends with [`Self::thaw`].
+    async fn take_turn(&self) {}
     /// Waits until all writers are frozen, for at most `limit` from now. It must fail with
     /// [`crate::RepoErrorKind::PauseExpired`] if that time passes first.
     async fn freeze(&self, limit: Duration) -> Result<()>;

@@ -2,10 +2,11 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, Write};
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::PathBuf;
 
-use redb::{BackendError, StorageBackend};
+use redb::{BackendError, Database, Key, StorageBackend, Table, TableDefinition, Value, WriteTransaction};
 use rustix::fs::fstatvfs;
 
 use crate::error::{RepoError, RepoErrorKind, Result};
@@ -93,11 +94,6 @@ impl ScratchFile {
         Self { output: BufWriter::with_capacity(bytes, self.output.into_parts().0), ..self }
     }
 
-    /// Returns the empty file as the storage of a database.
-    pub(super) fn into_backend(self) -> impl StorageBackend {
-        self.output.into_parts().0
-    }
-
     pub(super) fn check_room(&self) -> io::Result<()> {
         self.output.get_ref().check_room(0)
     }
@@ -107,6 +103,40 @@ impl ScratchFile {
         check_length(self.length + bytes)?;
         self.output.get_ref().check_room(bytes)
     }
+}
+
+/// A database in a file without a name. Its one transaction never commits, so memory holds only its cache.
+pub(super) struct ScratchTables {
+    transaction: WriteTransaction,
+    _database: Database,
+}
+
+impl ScratchTables {
+    const CACHE_BYTES: usize = 4 << 20;
+
+    pub(super) fn new(work: &WorkFolder) -> Result<Self> {
+        let file = work.unnamed()?.output.into_parts().0;
+        let database = Database::builder().set_cache_size(Self::CACHE_BYTES).create_with_backend(file);
+        let database = database.map_err(table_error)?;
+        Ok(Self { transaction: database.begin_write().map_err(table_error)?, _database: database })
+    }
+
+    pub(super) fn with<K: Key + 'static, V: Value + 'static, T>(
+        &self,
+        table: TableDefinition<'static, K, V>,
+        work: impl FnOnce(&mut Table<'_, K, V>) -> redb::Result<T>,
+    ) -> Result<T> {
+        work(&mut self.transaction.open_table(table).map_err(table_error)?).map_err(table_error)
+    }
+}
+
+fn table_error(error: impl ToString) -> RepoError {
+    RepoError::new(RepoErrorKind::Local, error.to_string())
+}
+
+/// Returns the keys of one directory, in a table whose keys are a directory and a name.
+pub(super) fn names_in(folder: u64) -> Range<(u64, &'static [u8])> {
+    (folder, &[][..])..(folder + 1, &[][..])
 }
 
 fn check_length(bytes: u64) -> io::Result<()> {

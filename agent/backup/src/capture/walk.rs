@@ -18,12 +18,9 @@ use super::CapturedFolder;
 use super::direct::{ALIGNMENT, read_at};
 use super::settled::SettledIndex;
 use crate::error::{RepoError, Result};
-use crate::format::{DEPTH_MAX, JsonTime, ROOT_NAME, TreeNode, TreeNodeKind, Xattr};
+use crate::format::{DEPTH_MAX, JsonTime, ROOT_NAME, TreeNode, TreeNodeKind, XATTR_BYTES_MAX, Xattr};
 
-/// The kernel's limit for the value of an extended attribute, and for the list of their names.
-const XATTR_BYTES_MAX: usize = 64 << 10;
-
-pub(super) enum WalkStep<'a> {
+pub(crate) enum WalkStep<'a> {
     /// An entry. The entries of a directory follow it, in the order of their names.
     Entry(&'a FoundEntry<'a>),
     /// A file that the index of [`walk_unsettled`] knows. It was not opened.
@@ -36,23 +33,32 @@ pub(super) enum WalkStep<'a> {
     Vanished,
 }
 
-pub(super) struct FoundEntry<'a> {
-    name: &'a [u8],
-    pub(super) path: &'a Path,
+pub(crate) struct FoundEntry<'a> {
+    pub(crate) name: &'a [u8],
+    pub(crate) path: &'a Path,
     handle: File,
-    pub(super) metadata: Metadata,
+    pub(crate) metadata: Metadata,
 }
 
 type Visit<'a> = dyn FnMut(WalkStep<'_>) -> io::Result<()> + 'a;
 
-pub(super) fn walk(root: &CapturedFolder, visit: &mut Visit<'_>) -> Result<()> {
+pub(crate) fn walk(root: &CapturedFolder, visit: &mut Visit<'_>) -> Result<()> {
     walk_unsettled(root, &SettledIndex::default(), visit)
 }
 
 /// Like [`walk`], but only names the files that are in `settled`.
 pub(super) fn walk_unsettled(folder: &CapturedFolder, settled: &SettledIndex, visit: &mut Visit<'_>) -> Result<()> {
+    walk_from(folder, OFlags::DIRECTORY, settled, visit)
+}
+
+/// Like [`walk`], but the root may also be a single file.
+pub(super) fn walk_any(root: &CapturedFolder, visit: &mut Visit<'_>) -> Result<()> {
+    walk_from(root, OFlags::empty(), &SettledIndex::default(), visit)
+}
+
+fn walk_from(folder: &CapturedFolder, flags: OFlags, settled: &SettledIndex, visit: &mut Visit<'_>) -> Result<()> {
     let root = &folder.path;
-    let handle = rustix::fs::open(root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+    let handle = rustix::fs::open(root, flags | OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
     let entry = handle.map_err(Into::into).and_then(|it| FoundEntry::new(ROOT_NAME.as_bytes(), root, it.into()));
     entry
         .and_then(|entry| descend(&entry, 1, &folder.skipped, settled, visit))
@@ -106,7 +112,7 @@ fn descend(
 }
 
 impl<'a> FoundEntry<'a> {
-    pub(super) fn new(name: &'a [u8], path: &'a Path, handle: File) -> io::Result<Self> {
+    pub(crate) fn new(name: &'a [u8], path: &'a Path, handle: File) -> io::Result<Self> {
         Ok(Self { name, path, metadata: handle.metadata()?, handle })
     }
 
@@ -115,21 +121,24 @@ impl<'a> FoundEntry<'a> {
     }
 
     /// Opens a regular file or a directory for reading.
-    pub(super) fn open(&self) -> io::Result<File> {
+    pub(crate) fn open(&self) -> io::Result<File> {
         let open = |flags| rustix::fs::open(self.proc_path(), flags | OFlags::CLOEXEC, Mode::empty());
         // Only the owner and root may keep the access time.
         Ok(open(OFlags::NOATIME).or_else(|_| open(OFlags::RDONLY))?.into())
     }
 
     /// Returns the metadata, without the size and the content.
-    pub(super) fn node(&self) -> io::Result<TreeNode> {
+    pub(crate) fn node(&self) -> io::Result<TreeNode> {
         let mut node = node_of(&self.metadata);
         node.name = self.name.into();
         node.xattrs = self.xattrs()?;
-        if node.kind == TreeNodeKind::Symlink {
-            node.set_link_target(readlinkat(&self.handle, "", Vec::new())?.as_bytes());
-        }
+        node.set_link_target(&self.link_target()?);
         Ok(node)
+    }
+
+    /// Returns the target of a symbolic link, and nothing for any other entry.
+    pub(crate) fn link_target(&self) -> io::Result<Vec<u8>> {
+        Ok(if self.metadata.is_symlink() { readlinkat(&self.handle, "", Vec::new())?.into_bytes() } else { Vec::new() })
     }
 
     fn xattrs(&self) -> io::Result<Vec<Xattr>> {
@@ -151,7 +160,7 @@ impl<'a> FoundEntry<'a> {
     }
 }
 
-pub(super) fn kind_of(metadata: &Metadata) -> TreeNodeKind {
+pub(crate) fn kind_of(metadata: &Metadata) -> TreeNodeKind {
     match FileType::from_raw_mode(metadata.mode()) {
         FileType::RegularFile => TreeNodeKind::File,
         FileType::Directory => TreeNodeKind::Dir,
@@ -163,7 +172,7 @@ pub(super) fn kind_of(metadata: &Metadata) -> TreeNodeKind {
     }
 }
 
-pub(super) fn node_of(metadata: &Metadata) -> TreeNode {
+pub(crate) fn node_of(metadata: &Metadata) -> TreeNode {
     let mtime = JsonTime::from_unix(metadata.mtime(), metadata.mtime_nsec());
     let mut node = TreeNode::new(kind_of(metadata), metadata.mode(), mtime);
     node.uid = metadata.uid();
@@ -178,14 +187,14 @@ pub(super) fn node_of(metadata: &Metadata) -> TreeNode {
 }
 
 /// A part of a file. Only the last part is shorter than the buffer.
-pub(super) enum FilePart<'a> {
+pub(crate) enum FilePart<'a> {
     Data(&'a [u8]),
     /// A hole with the length of the buffer.
     Hole,
 }
 
 /// Reads a file up to the size in `metadata`, so that a growing file has an end. Returns the bytes read.
-pub(super) fn each_part(
+pub(crate) fn each_part(
     file: &File,
     metadata: &Metadata,
     buffer: &mut [u8],
@@ -222,7 +231,7 @@ fn next_data(file: &File, offset: u64) -> io::Result<u64> {
 }
 
 /// Calls `read` with the rest of the buffer and its position, until the buffer is full or the input ends.
-pub(super) fn fill(
+pub(crate) fn fill(
     buffer: &mut [u8],
     mut read: impl FnMut(&mut [u8], usize) -> io::Result<usize>,
 ) -> io::Result<usize> {

@@ -17,7 +17,7 @@ mod tree;
 pub use self::id::ContentId;
 pub(crate) use self::id::random;
 pub use self::key::RepositoryKey;
-pub(crate) use self::node::{TreeNode, TreeNodeKind, Xattr};
+pub(crate) use self::node::{TreeNode, TreeNodeKind, XATTR_BYTES_MAX, Xattr, is_safe_name};
 pub(crate) use self::pack::{
     Blob, BlobKey, BlobKind, IndexFile, IndexedBlob, IndexedPack, PIECE_BYTES_MAX, PackBuilder, decompress, is_zero,
 };

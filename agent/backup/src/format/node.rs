@@ -95,9 +95,17 @@ impl TreeNode {
 
     /// Returns whether the name stays inside its directory.
     pub(crate) fn has_safe_name(&self) -> bool {
-        !matches!(&self.name[..], b"" | b"." | b"..") && !self.name.iter().any(|byte| matches!(byte, b'/' | 0))
+        is_safe_name(&self.name)
     }
 }
+
+/// Returns whether a name stays inside its directory.
+pub(crate) fn is_safe_name(name: &[u8]) -> bool {
+    !matches!(name, b"" | b"." | b"..") && !name.iter().any(|byte| matches!(byte, b'/' | 0))
+}
+
+/// The kernel's limit for the value of an extended attribute, and for the list of their names.
+pub(crate) const XATTR_BYTES_MAX: usize = 64 << 10;
 
 /// An extended attribute. Access control lists and capabilities are such attributes.
 #[derive(Clone, Serialize, Deserialize)]

@@ -3,21 +3,20 @@
 //! Each entry is created by one name in an open directory, and never replaces another entry. So no
 //! snapshot can make the restore follow a symbolic link.
 
-use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, fchown, lchown};
+use std::os::unix::fs::{FileExt, fchown};
 use std::path::Path;
 
 use rustix::fs::{
-    AtFlags, FileType, Mode, OFlags, Timespec, Timestamps, XattrFlags, chmodat, fchmod, fremovexattr, fsetxattr,
-    futimens, linkat, lsetxattr, mkdirat, mknodat, openat, symlinkat, syncfs, unlinkat, utimensat,
+    AtFlags, Mode, OFlags, XattrFlags, fchmod, fremovexattr, fsetxattr, futimens, linkat, mkdirat, openat, syncfs,
+    unlinkat,
 };
 
+use super::special::{create_special, set_attributes, set_xattrs, times};
 use super::stream::{RestoreSink, RestoredEntry};
-use crate::format::{TreeNode, TreeNodeKind, Xattr, is_zero};
+use crate::format::{TreeNode, TreeNodeKind, is_zero};
 
 pub(super) struct DirectorySink {
     root: File,
@@ -57,22 +56,8 @@ impl DirectorySink {
 
     /// Creates a symbolic link, a device or a named pipe. These cannot be opened to set their metadata.
     fn create_special(&self, node: &TreeNode) -> io::Result<()> {
-        let parent = self.current();
-        let name = OsStr::from_bytes(&node.name);
-        let make = |kind| mknodat(parent, name, kind, Mode::empty(), node.device);
-        match node.kind {
-            TreeNodeKind::Symlink => symlinkat(node.link_target(), parent, name)?,
-            TreeNodeKind::BlockDevice => make(FileType::BlockDevice)?,
-            TreeNodeKind::CharDevice => make(FileType::CharacterDevice)?,
-            _ => make(FileType::Fifo)?,
-        }
-        let path = Path::new(&format!("/proc/self/fd/{}", parent.as_raw_fd())).join(name);
-        lchown(&path, Some(node.uid), Some(node.gid))?;
-        set_xattrs(node, |xattr| lsetxattr(&path, xattr.name(), xattr.value(), XattrFlags::empty()))?;
-        if node.kind != TreeNodeKind::Symlink {
-            chmodat(parent, name, Mode::from_raw_mode(node.permissions()), AtFlags::empty())?;
-        }
-        Ok(utimensat(parent, name, &times(node), AtFlags::SYMLINK_NOFOLLOW)?)
+        create_special(self.current(), &node.name, node.kind, (node.device, node.link_target()))?;
+        set_attributes(self.current(), &node.name, node)
     }
 }
 
@@ -128,16 +113,4 @@ impl RestoreSink for DirectorySink {
 
 fn open(parent: &File, name: &[u8], flags: OFlags) -> io::Result<File> {
     Ok(openat(parent, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?.into())
-}
-
-fn set_xattrs(node: &TreeNode, set: impl Fn(&Xattr) -> rustix::io::Result<()>) -> io::Result<()> {
-    node.xattrs.iter().filter(|xattr| Xattr::is_portable(xattr.name())).try_for_each(|xattr| {
-        set(xattr).map_err(|error| io::Error::other(format!("its attribute {}: {error}", xattr.name().escape_ascii())))
-    })
-}
-
-fn times(node: &TreeNode) -> Timestamps {
-    let (tv_sec, tv_nsec) = node.mtime.to_unix();
-    let time = Timespec { tv_sec, tv_nsec };
-    Timestamps { last_access: time, last_modification: time }
 }

@@ -6,6 +6,7 @@
 mod api;
 mod archive;
 mod directory;
+pub(crate) mod special;
 mod stream;
 
 pub use self::api::{LostFiles, Replicas};

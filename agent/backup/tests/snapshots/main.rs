@@ -8,5 +8,7 @@ mod minio;
 mod moment;
 mod replicas;
 mod restic;
+mod standby;
+mod standby_bed;
 mod streams;
 mod tracking;

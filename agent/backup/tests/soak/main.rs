@@ -16,6 +16,9 @@ mod bed;
 mod content;
 mod names;
 mod pause;
+mod standby;
+#[path = "../snapshots/standby_bed.rs"]
+mod standby_bed;
 mod sys;
 mod tree;
 mod writers;
@@ -25,14 +28,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
-use fastrand::Rng;
-use parking_lot::Mutex;
 use skep_backup::*;
 
 use bed::{Bed, Disk, lacks, run, tool};
-use pause::{PauseState, RoundState, WriterPause};
+use pause::{RoundState, WriterPause};
 use tree::{Tree, read_bytes};
-use writers::Writers;
 
 /// The system's allocator would map and fault the buffers of each round again.
 #[global_allocator]
@@ -44,6 +44,9 @@ const PRUNE_ROUNDS: u64 = 25;
 const CHECK_ROUNDS: u64 = 7;
 /// The totals are printed this often, so that a slow machine shows progress.
 const REPORT_PERIOD: Duration = Duration::from_secs(3);
+
+/// The count of the bytes read belongs to the whole process.
+static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 #[tokio::test]
 async fn tracked_snapshots_equal_their_moments_on_ext4() {
@@ -64,8 +67,6 @@ async fn soak(filesystem: &str) {
     if writers::serve(seed) || lacks(&["root", "tracefs"]) {
         return;
     }
-    // The count of the bytes read belongs to the whole process.
-    static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let _turn = TURN.lock().await;
     let disk;
     let folder = if let Some(folder) = env::var_os("SKEP_SOAK_FOLDER") {
@@ -114,13 +115,12 @@ impl Soak {
     async fn new(folder: &Path, seed: u64) -> Self {
         let volume = folder.join("data");
         fs::create_dir(&volume).unwrap();
-        let (writers, random) = (Writers::start(&volume), Rng::with_seed(!seed));
-        let state = PauseState { volume: volume.clone(), writers, random, round: RoundState::default() };
+        let pause = WriterPause::start(&volume, seed);
         Self {
             bed: Bed::new().await,
             volume,
             work: folder.join("work"),
-            pause: Arc::new(WriterPause(Mutex::new(state))),
+            pause,
             trackers: Trackers::eager(folder.to_owned()),
             check: None,
             snapshots: Vec::new(),
@@ -132,21 +132,8 @@ impl Soak {
         self.trackers.status(&self.work)
     }
 
-    /// Makes the changes before a capture, and orders those beside it.
-    fn prepare(&self, number: u64) {
-        let state = &mut *self.pause.0.lock();
-        // In a calm round, a single change or none decides whether the capture must freeze.
-        let is_busy = number % 10 < 6;
-        let expiring = (is_busy && state.random.u8(..8) == 0).then_some(1);
-        state.writers.order(&format!("before round {number}"), || usize::from(state.random.u8(..6) == 0));
-        state.writers.wait();
-        let reference = Tree::read(&self.volume);
-        state.round = RoundState { number, is_busy, expiring, reference, ..RoundState::default() };
-        state.stir("at the start", 3);
-    }
-
     async fn round(&mut self, number: u64) {
-        self.prepare(number);
+        self.pause.prepare(number);
         let is_alone = self.check.as_ref().is_none_or(|check| check.is_finished());
         let source = CaptureSource::Directory(self.volume.clone().into());
         let volume = CaptureVolume { source, work: self.work.clone(), ..self.bed.volume() };

@@ -1,6 +1,7 @@
 //! The pause of the writers, which also reads the tree that a snapshot must equal.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -33,6 +34,27 @@ pub(crate) struct RoundState {
     pub(crate) reference: Tree,
     /// The bytes that the pauses have read for the reference.
     pub(crate) reference_bytes: u64,
+}
+
+impl WriterPause {
+    /// Starts the writers.
+    pub(crate) fn start(volume: &Path, seed: u64) -> Arc<Self> {
+        let (writers, random) = (Writers::start(volume), Rng::with_seed(!seed));
+        Arc::new(Self(Mutex::new(PauseState { volume: volume.into(), writers, random, round: RoundState::default() })))
+    }
+
+    /// Makes the changes before a capture, and orders those beside it.
+    pub(crate) fn prepare(&self, number: u64) {
+        let state = &mut *self.0.lock();
+        // In a calm round, a single change or none decides whether the capture must freeze.
+        let is_busy = number % 10 < 6;
+        let expiring = (is_busy && state.random.u8(..8) == 0).then_some(1);
+        state.writers.order(&format!("before round {number}"), || usize::from(state.random.u8(..6) == 0));
+        state.writers.wait();
+        let reference = Tree::read(&state.volume);
+        state.round = RoundState { number, is_busy, expiring, reference, ..RoundState::default() };
+        state.stir("at the start", 3);
+    }
 }
 
 impl PauseState {

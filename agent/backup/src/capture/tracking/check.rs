@@ -75,7 +75,7 @@ impl CheckPlan {
 }
 
 /// Returns the bytes that the slices of a volume must read for some time. Each check reads something.
-fn slice_bytes(volume_bytes: u64, time: Duration) -> u64 {
+pub(in crate::capture) fn slice_bytes(volume_bytes: u64, time: Duration) -> u64 {
     let share = u128::from(volume_bytes) * time.min(SWEEP_TIME).as_millis() / SWEEP_TIME.as_millis();
     u64::try_from(share).unwrap_or(u64::MAX).max(1)
 }

@@ -1,19 +1,36 @@
 //! Stores what a tracker knows about a directory tree, in a file without a name.
 //!
-//! The file is a database with one transaction that never commits, so memory holds only its cache. Each change
-//! outdates the entries that lead to it, and drops the trees of their directories.
+//! For snapshots, each change outdates the entries that lead to it, and drops the trees of their directories.
 
 use std::ops::Range;
 
-use redb::{Database, Key, ReadableTable, Table, TableDefinition, Value, WriteTransaction};
+use redb::{Key, ReadableTable, Table, TableDefinition, Value};
 
 use super::extents::{Extent, ExtentMap};
 use super::lapse::{Lapse, Tracked, TrackingObstacle};
 use super::watch::EntryName;
-use crate::capture::scratch::WorkFolder;
+use crate::capture::scratch::{ScratchTables, WorkFolder, names_in};
+use crate::capture::upload::piece_bytes;
 use crate::format::{ContentId, TreeNode, TreeNodeKind};
+use crate::standby::wire::BLOCK_BYTES;
 
-const CACHE_BYTES: usize = 4 << 20;
+/// The consumer of a tracker.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::capture) enum TrackerUse {
+    Snapshots,
+    /// The index has no trees, and no ids of pieces.
+    Standby,
+}
+
+impl TrackerUse {
+    /// Returns the size of the pieces for a file that ends at this position in its volume.
+    pub(super) fn piece_bytes(self, position: u64) -> u32 {
+        match self {
+            Self::Snapshots => piece_bytes(position),
+            Self::Standby => BLOCK_BYTES.try_into().expect("a block is small"),
+        }
+    }
+}
 
 /// The generation of the inode, the size of its pieces, its stamp, the generation of its marks, and its node.
 type RecordRow = (u32, u32, u128, u64, &'static [u8]);
@@ -68,8 +85,8 @@ pub(super) struct StoredTree {
 }
 
 pub(super) struct FileIndex {
-    transaction: WriteTransaction,
-    _database: Database,
+    tables: ScratchTables,
+    pub(super) consumer: TrackerUse,
     /// The size of all files.
     pub(super) bytes: u64,
 }
@@ -79,10 +96,8 @@ pub(super) fn broken(error: impl ToString) -> Lapse {
 }
 
 impl FileIndex {
-    pub(super) fn new(work: &WorkFolder) -> Tracked<Self> {
-        let file = work.unnamed()?.into_backend();
-        let database = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(file).map_err(broken)?;
-        Ok(Self { transaction: database.begin_write().map_err(broken)?, _database: database, bytes: 0 })
+    pub(super) fn new(work: &WorkFolder, consumer: TrackerUse) -> Tracked<Self> {
+        Ok(Self { tables: ScratchTables::new(work).map_err(broken)?, consumer, bytes: 0 })
     }
 
     fn with<K: Key + 'static, V: Value + 'static, T>(
@@ -90,7 +105,7 @@ impl FileIndex {
         table: TableDefinition<'static, K, V>,
         work: impl FnOnce(&mut Table<'_, K, V>) -> redb::Result<T>,
     ) -> Tracked<T> {
-        work(&mut self.transaction.open_table(table).map_err(broken)?).map_err(broken)
+        self.tables.with(table, work).map_err(broken)
     }
 
     pub(super) fn record(&self, inode: u64) -> Tracked<Option<InodeRecord>> {
@@ -253,11 +268,10 @@ impl FileIndex {
     }
 
     fn outdate(&mut self, folder: u64, name: &[u8]) -> Tracked<()> {
+        if self.consumer == TrackerUse::Standby {
+            return Ok(());
+        }
         self.with(UNLISTED, |table| table.insert((folder, name), ()).map(drop))?;
         self.drop_tree(folder)
     }
-}
-
-fn names_in(folder: u64) -> Range<(u64, &'static [u8])> {
-    (folder, &[][..])..(folder + 1, &[][..])
 }

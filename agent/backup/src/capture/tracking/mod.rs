@@ -7,6 +7,7 @@
 //! - **A piece has changed** if one of its blocks was written, or if `extents` maps it differently than before.
 //! - **A pass** looks only at the named inodes. It writes them back, takes the marks of the trace, and then maps and
 //!   reads each one. Passes run beside the programs until one is quick. The pass in the pause gives the moment.
+//! - **A standby** has trackers of its own, whose passes go to its mirror (`standby`). `../feed` has their invariants.
 //!
 //! # Invariants
 //! 1. Trees are built only from the index of a pause. If nothing has changed since, no program is paused again.
@@ -34,6 +35,7 @@ mod names;
 mod need;
 mod pass;
 mod pieces;
+mod standby;
 mod sys;
 mod trace;
 mod tracker;
@@ -41,8 +43,11 @@ mod trackers;
 mod trees;
 mod watch;
 
+pub(super) use self::check::slice_bytes;
+pub(super) use self::index::TrackerUse;
 pub(super) use self::lapse::Setback;
 pub use self::lapse::{Doubt, TrackingObstacle};
+pub(super) use self::need::ComparisonCost;
 pub(super) use self::pieces::Spool;
 pub(super) use self::trackers::TrackerLease;
 pub use self::trackers::{Trackers, Tracking, TrackingFault};

@@ -16,6 +16,19 @@ use crate::capture::walk::{WalkStep, walk};
 const ENTRIES_MAX: usize = 10_000;
 const BUSY_BYTES_MAX: u64 = 128 << 20;
 
+/// The work of a comparison that each pause repeats.
+#[derive(Clone, Copy, Default)]
+pub(in crate::capture) struct ComparisonCost {
+    pub(in crate::capture) entries: usize,
+    pub(in crate::capture) busy_bytes: u64,
+}
+
+impl ComparisonCost {
+    pub(in crate::capture) fn is_too_high(self) -> bool {
+        self.entries > ENTRIES_MAX || self.busy_bytes > BUSY_BYTES_MAX
+    }
+}
+
 /// Returns whether a directory has too many entries, or too many bytes in busy files. A file is busy if a program
 /// has it open for writing, or has changed it since it was last read.
 pub(super) fn has_outgrown_comparison(root: &CapturedFolder, work: &WorkFolder) -> bool {

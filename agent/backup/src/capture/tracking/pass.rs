@@ -20,7 +20,6 @@ use crate::capture::catalog::FileVersion;
 use crate::capture::direct::bypass_cache;
 use crate::capture::moment::not_frozen;
 use crate::capture::precopy::Cutoff;
-use crate::capture::upload::piece_bytes;
 use crate::capture::walk::FoundEntry;
 use crate::error::Result;
 use crate::format::TreeNodeKind;
@@ -43,7 +42,7 @@ impl<'a> TrackerPass<'a> {
 
     pub(super) fn run(&mut self, sink: &mut PieceSink<'_>) -> Tracked<()> {
         self.tracker.watch.move_to(&mut self.tracker.backlog)?;
-        self.update_names()?;
+        self.update_names(sink)?;
         let Tracker { backlog, stale, .. } = &mut *self.tracker;
         backlog.inodes |= &backlog.open;
         backlog.inodes.extend(stale.keys());
@@ -101,10 +100,11 @@ impl<'a> TrackerPass<'a> {
             ..earlier
         };
         if !record.is_file() {
+            sink.standby().map_or(Ok(()), |sink| sink.describe(inode, &record))?;
             return tracker.index.put_record(inode, &record);
         }
         record.node.size = entry.metadata.len();
-        record.piece_bytes = earlier.piece_bytes.max(piece_bytes(record.node.size));
+        record.piece_bytes = earlier.piece_bytes.max(tracker.index.consumer.piece_bytes(record.node.size));
         let file = entry.open().map_err(|error| tracker.failure(inode, error))?;
         if entry.metadata.nlink() > 1 {
             tracker.watch.add_file(&file).map_err(TrackingObstacle::of_call("watch its files"))?;
@@ -113,9 +113,10 @@ impl<'a> TrackerPass<'a> {
         bypass_cache(&file);
         let mapped = MappedFile { inode, file, record, map };
         tracker.note_changes(&mapped, &earlier)?;
+        sink.standby().map_or(Ok(()), |sink| sink.describe_file(&mapped))?;
         self.read_stale(&mapped, sink)?;
         let is_still = || mapped.file.metadata().is_ok_and(|now| FileVersion::of(&now) == version);
-        if matches!(sink, PieceSink::Spool(_)) && !is_still() {
+        if sink.is_paused() && !is_still() {
             return Err(not_frozen(&self.tracker.root).into());
         }
         Ok(())

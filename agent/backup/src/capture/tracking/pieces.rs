@@ -1,4 +1,4 @@
-//! Reads the stale pieces of a file, and gives them to the targets or to the spool of a pause.
+//! Reads the stale pieces of a file, and gives them to the targets, to the spool of a pause, or to a standby.
 
 use std::fs::File;
 use std::io;
@@ -6,9 +6,10 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use super::extents::ExtentMap;
-use super::index::InodeRecord;
+use super::index::{InodeRecord, TrackerUse};
 use super::lapse::Tracked;
 use super::pass::TrackerPass;
+use super::standby::MirrorSink;
 use super::tracker::Tracker;
 use crate::capture::direct::{AlignedBuffer, read_at};
 use crate::capture::scratch::{ScratchFile, WorkFolder, scratch_error};
@@ -56,8 +57,22 @@ pub(super) enum PieceSink<'a> {
         waited: &'a mut Duration,
     },
     Spool(&'a mut Spool),
+    Standby(MirrorSink<'a>),
     /// The pieces stay stale.
     Later,
+}
+
+impl<'a> PieceSink<'a> {
+    pub(super) fn standby(&mut self) -> Option<&mut MirrorSink<'a>> {
+        if let Self::Standby(sink) = self { Some(sink) } else { None }
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        match self {
+            Self::Standby(sink) => sink.mirror.is_paused(),
+            sink => matches!(sink, Self::Spool(_)),
+        }
+    }
 }
 
 /// The pieces that were read in a pause. They stay stale until they are uploaded.
@@ -104,6 +119,10 @@ impl TrackerPass<'_> {
                         spool.pieces.push((*inode, number, piece.len()));
                     }
                 }
+                PieceSink::Standby(sink) => {
+                    runs.iter().try_for_each(|(offset, bytes)| sink.write(file, *offset, bytes))?;
+                    numbers.into_iter().try_for_each(|number| tracker.settle(*inode, number, None))?;
+                }
                 PieceSink::Later => {}
             }
         }
@@ -114,7 +133,9 @@ impl TrackerPass<'_> {
 impl Tracker {
     /// Stores the content of a stale piece.
     fn settle(&mut self, inode: u64, number: u64, id: Option<ContentId>) -> Tracked<()> {
-        self.index.put_piece(inode, number, id)?;
+        if self.index.consumer == TrackerUse::Snapshots {
+            self.index.put_piece(inode, number, id)?;
+        }
         if self.stale.get_mut(&inode).is_some_and(|stale| stale.remove(number) && stale.is_empty()) {
             self.stale.remove(&inode);
         }

@@ -15,7 +15,7 @@ use roaring::RoaringTreemap;
 use super::check::CheckPlan;
 use super::disk::TracedFilesystem;
 use super::held::held_inodes;
-use super::index::FileIndex;
+use super::index::{FileIndex, TrackerUse};
 use super::lapse::{Doubt, Lapse, Tracked, TrackingObstacle};
 use super::marks::WriteMarks;
 use super::pass::TrackerPass;
@@ -58,6 +58,7 @@ impl Tracker {
     pub(super) fn start(
         root: &CapturedFolder,
         work: &WorkFolder,
+        consumer: TrackerUse,
         trace_of: impl FnOnce(&TracedFilesystem) -> io::Result<Arc<DiskTrace>>,
     ) -> Tracked<Self> {
         let folder = File::open(&root.path).map_err(|error| RepoError::file("read", &root.path, error))?;
@@ -74,7 +75,7 @@ impl Tracker {
             root_inode: handle.number,
             marks: WriteMarks::start(trace, &filesystem, &folder)?,
             watch,
-            index: FileIndex::new(work)?,
+            index: FileIndex::new(work, consumer)?,
             backlog: Touched::default(),
             stale: BTreeMap::new(),
             unlinked: RoaringTreemap::new(),
@@ -102,13 +103,18 @@ impl Tracker {
 
     /// Returns whether the last pass has found the files as they were in the last pause.
     pub(in crate::capture) fn is_unchanged(&self) -> Tracked<bool> {
-        Ok(self.backlog.names.is_empty() && self.index.tree(self.root_inode)?.is_some())
+        Ok(self.is_settled() && self.index.tree(self.root_inode)?.is_some())
+    }
+
+    /// Returns whether the last pass has left no name to look at.
+    pub(in crate::capture) fn is_settled(&self) -> bool {
+        self.backlog.names.is_empty()
     }
 
     /// Runs a pass while the programs are frozen. It must follow [`Self::catch_up`], which knows the open files.
     pub(in crate::capture) fn record_moment(&mut self, spool: &mut Spool, limit: &PauseLimit<'_>) -> Tracked<()> {
         TrackerPass::new(self, &|| limit.check())?.run(&mut PieceSink::Spool(spool))?;
-        if self.backlog.names.is_empty() { Ok(()) } else { Err(not_frozen(&self.root).into()) }
+        if self.is_settled() { Ok(()) } else { Err(not_frozen(&self.root).into()) }
     }
 
     /// Fails if the passes so far may have missed a write.

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::disk::TracedFilesystem;
-use super::lapse::{Lapse, Setback, Tracked, TrackingObstacle};
+use super::index::TrackerUse;
+use super::lapse::{FileFault, Lapse, Setback, Tracked, TrackingObstacle};
 use super::need::has_outgrown_comparison;
 use super::trace::DiskTrace;
 use super::tracker::Tracker;
@@ -45,6 +46,17 @@ pub enum Tracking {
     Impossible(TrackingObstacle),
     /// This machine has made a wrong copy, or its disk has lost a write.
     Ended(TrackingFault),
+}
+
+impl Tracking {
+    /// Says why a directory has no tracker, unless it needs none.
+    pub(in crate::capture) fn lack(&self) -> Option<String> {
+        match self {
+            Self::Unneeded | Self::Active { .. } => None,
+            Self::Impossible(obstacle) => Some(obstacle.to_string()),
+            Self::Ended(fault) => Some(fault.text.clone()),
+        }
+    }
 }
 
 /// The reason for which a machine tracks nothing.
@@ -193,6 +205,14 @@ impl Trackers {
         }
     }
 
+    pub(in crate::capture) fn has_fault(&self) -> bool {
+        self.fault().is_some()
+    }
+
+    pub(in crate::capture) fn is_eager(&self) -> bool {
+        self.0.is_eager
+    }
+
     fn fault(&self) -> Option<FaultNote> {
         let json = self.0.unsaved_note.lock().clone().or_else(|| fs::read(&self.0.note).ok())?;
         let unreadable = |_| FaultNote { text: "the node has noted a fault".to_owned(), ..FaultNote::default() };
@@ -257,9 +277,14 @@ impl TrackerLease {
     }
 
     /// Starts a tracker, unless there is one or an obstacle.
-    pub(in crate::capture) fn start(&mut self, root: &CapturedFolder, work: &WorkFolder) -> Result<(), Setback> {
+    pub(in crate::capture) fn start(
+        &mut self,
+        root: &CapturedFolder,
+        work: &WorkFolder,
+        consumer: TrackerUse,
+    ) -> Result<(), Setback> {
         if self.may_start() {
-            let started = Tracker::start(root, work, |filesystem| self.trackers.trace_of(filesystem));
+            let started = Tracker::start(root, work, consumer, |filesystem| self.trackers.trace_of(filesystem));
             let tracker = self.tracker.insert(started.map_err(|lapse| self.trackers.note_lapse(&self.slot, lapse))?);
             let mut history = self.slot.history.lock();
             history.clean_until.get_or_insert(tracker.checks.clean_until);
@@ -277,9 +302,19 @@ impl TrackerLease {
             result = Err(Setback::Replan);
         }
         if matches!(result, Err(Setback::Replan)) {
-            (self.tracker, self.is_inherited) = (None, false);
+            self.discard();
         }
         result
+    }
+
+    /// Ends the tracker, so that the next one reads everything.
+    pub(in crate::capture) fn discard(&mut self) {
+        (self.tracker, self.is_inherited) = (None, false);
+    }
+
+    /// Ends all tracking on the machine, because the tracker has missed a write to this file.
+    pub(in crate::capture) fn note_mismatch(&self, path: PathBuf) {
+        self.trackers.note_lapse(&self.slot, FileFault::Mismatch(path).into());
     }
 
     /// Notes that the capture has stored its moment.
