@@ -67,11 +67,13 @@ impl Runtime {
         blocking(move || Hold::begin(&runtime, &containers, limit.min(LIMIT_MAX))).await
     }
 
-    /// Returns whether a hold has suspended the container within the last `time`.
+    /// Returns whether a hold has suspended the container within the last `time`, and for at least a tenth as long.
+    /// A standby causes a short hold every ten seconds.
     #[must_use]
     pub fn was_held_within(&self, id: &ContainerId, time: Duration) -> bool {
         let Ok(container) = self.registry.get(id) else { return false };
-        container.live_state.lock().held_until.is_some_and(|end| end.elapsed() <= time)
+        let held = container.live_state.lock().held.clone();
+        held.is_some_and(|held| held.end.elapsed() <= time && held.end.min(Instant::now()) - held.start >= time / 10)
     }
 }
 
@@ -104,7 +106,7 @@ impl Hold {
                 return Err(io::Error::other("it is being killed"));
             }
             live_state.hold = Arc::downgrade(state);
-            live_state.held_until = Some(state.begun + state.limit);
+            live_state.held = Some(state.begun..state.begun + state.limit);
         }
         let mut freezers = Vec::new();
         for container in &state.suspended {
@@ -162,7 +164,7 @@ impl HoldState {
             resume_if_held(&container.dirs.run, &container.groups);
         }
         for container in &self.containers {
-            container.live_state.lock().held_until = Some(Instant::now().min(self.begun + self.limit));
+            container.live_state.lock().held = Some(self.begun..Instant::now().min(self.begun + self.limit));
         }
         are_frozen && is_confirmed
     }

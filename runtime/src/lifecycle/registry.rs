@@ -110,8 +110,8 @@ pub(crate) struct LiveState {
     pub(crate) is_killed: bool,
     /// The last hold of the container.
     pub(crate) hold: Weak<HoldState>,
-    /// The time at which that hold has ended, or will end at the latest.
-    pub(crate) held_until: Option<Instant>,
+    /// The time of that hold, with its latest end while it lasts.
+    pub(crate) held: Option<std::ops::Range<Instant>>,
 }
 
 /// A container of this daemon.
