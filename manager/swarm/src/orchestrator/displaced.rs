@@ -44,8 +44,12 @@ fn is_displaced(view: &PlannerView<'_>, tasks: &SlotTasks<'_>, arrivals: &Arriva
 
 /// Returns how many of these slots wait for a node, through no fault of the update. `serving` is the number of slots that run.
 pub(super) fn absent(view: &PlannerView<'_>, unplaced: &[&SlotTasks<'_>], serving: usize) -> usize {
-    let unplaced =
+    let mut unplaced =
         Vec::from_iter(unplaced.iter().copied().filter(|tasks| places::lacks_node(view, tasks, serving > 0)));
+    // If no task runs, a slot that has had a node during the update has shown nothing about the new spec.
+    if let Some(update) = update::under_way(view).filter(|_| serving == 0) {
+        unplaced.retain(|tasks| tasks.all.iter().all(|it| it.node.is_none() || it.meta.created_at < update.started_at));
+    }
     // Slots take each other's nodes during an update, so their number says more than their histories.
     let is_whole = update::under_way(view).is_some_and(|it| it.replaces && serving >= it.running as usize);
     if is_whole { unplaced.len() } else { among(view, &unplaced).len() }
