@@ -6,13 +6,22 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use skep_proto::model::history::DAY_MS;
 use skep_proto::model::stack::stack_of;
 use skep_proto::model::text::{REASON_BYTES_MAX, shorten};
-use skep_proto::model::{Moment, Node, NodeState, Object, ObjectContent, ObjectKind, Service, Slot, TaskState};
+use skep_proto::model::{
+    Moment, MovePhase, Node, NodeState, Object, ObjectContent, ObjectKind, Service, Slot, TaskState, VolumeMove,
+};
 use skep_proto::pb::{self, DiaryEntry, DiaryKind, StackOrigin, StackState};
 
 use skep_manager_state::store::{ChangedObjects, State};
 
 /// The facts that the state still has are written again after this time, so that they do not expire.
 const REPEAT_MS: u64 = 7 * DAY_MS;
+
+/// The subject of the entry for a drain begins with this. The entry has no end.
+pub(super) const DRAIN_PREFIX: &str = "drain/";
+
+/// The subject of the entries for a move begins with this. The state has only the time of the last step of a move, so
+/// the times of these entries differ between managers, and the earliest one counts.
+pub(super) const MOVE_PREFIX: &str = "move/";
 
 /// Remembers which facts a manager has already written. After a restart it writes them again, and readers drop them.
 #[derive(Debug, Default)]
@@ -65,7 +74,8 @@ impl DiaryKeeper {
                     is_end: true,
                     ..Default::default()
                 };
-                (Some(removal), Vec::from_iter(of_node(node)))
+                let moves = node.status.volume_moves.iter().flat_map(|it| of_move(state, it));
+                (Some(removal), Vec::from_iter(of_node(node).into_iter().chain(of_drain(node)).chain(moves)))
             });
             self.compare(id.bits(), facts, now, &mut news);
         }
@@ -85,7 +95,8 @@ impl DiaryKeeper {
         };
         let digest = |entry: &DiaryEntry| {
             let mut hasher = DefaultHasher::new();
-            (entry.kind, &entry.subject, entry.at, &entry.text).hash(&mut hasher);
+            let at = if entry.subject.starts_with(MOVE_PREFIX) { 0 } else { entry.at };
+            (entry.kind, &entry.subject, at, &entry.text).hash(&mut hasher);
             hasher.finish()
         };
         self.written.insert(id, (removal, facts.iter().map(digest).collect()));
@@ -201,6 +212,42 @@ fn of_node(node: &Node) -> Option<DiaryEntry> {
     })
 }
 
+fn of_drain(node: &Node) -> Option<DiaryEntry> {
+    let name = &node.description.hostname;
+    node.status.drained_since.map(|since| DiaryEntry {
+        kind: DiaryKind::Outage.into(),
+        subject: format!("{DRAIN_PREFIX}{}", node.id),
+        at: since.0,
+        node: name.clone(),
+        text: format!("node {name} was drained"),
+        ..Default::default()
+    })
+}
+
+/// Returns the beginning of a move, and its end. All stacks see the events of nodes, so the text names no volume.
+fn of_move(state: &State, it: &VolumeMove) -> Vec<DiaryEntry> {
+    let name = |id| state.node(id).map_or_else(|| format!("{id}"), |node| node.description.hostname.clone());
+    let (source, target) = (name(it.source), name(it.target));
+    let volumes = if it.volumes.len() == 1 { "a volume".to_owned() } else { format!("{} volumes", it.volumes.len()) };
+    let verb = match it.phase {
+        MovePhase::Committed if it.error.is_empty() => "has moved",
+        MovePhase::Committed | MovePhase::Failed => "has failed to move",
+        _ => "is moving",
+    };
+    let mut entries = vec![DiaryEntry {
+        kind: DiaryKind::Outage.into(),
+        subject: format!("{MOVE_PREFIX}{}", it.id),
+        at: it.updated_at.0,
+        node: source.clone(),
+        text: format!("node {source} {verb} {volumes} to node {target}"),
+        ..Default::default()
+    }];
+    if it.has_ended() {
+        entries.push(DiaryEntry { text: String::new(), is_end: true, ..entries[0].clone() });
+    }
+    entries
+}
+
 /// Returns the entry for a problem, without its time. The second part of its id names its stack, service, volume or node.
 #[must_use]
 pub fn problem_entry(state: &State, problem: &pb::SwarmProblem) -> DiaryEntry {
@@ -221,7 +268,7 @@ pub fn problem_entry(state: &State, problem: &pb::SwarmProblem) -> DiaryEntry {
     match kind {
         "deploy" | "commit" | "stale" | "follow" | "paused" | "release" | "unprotected" | "recovery" | "recovered"
         | "unrecovered" => name.clone_into(&mut entry.stack),
-        "snapshot" | "check" | "expiry" | "prune" | "pause" | "inside" | "copy" => {
+        "snapshot" | "check" | "expiry" | "prune" | "pause" | "inside" | "copy" | "standby" => {
             entry.stack = state.volume_backup(name).map(|volume| volume.stack.clone()).unwrap_or_default();
         }
         _ => {}

@@ -101,6 +101,7 @@ fn problem_belongs_to_the_stack_that_its_id_names() {
         ("unprotected/shop//srv", "shop"),
         ("snapshot/db-1/s3", "shop"),
         ("snapshot/shop/s3", ""),
+        ("standby/db-1", "shop"),
     ] {
         assert_eq!(
             problem_entry(&world.state, &pb::SwarmProblem { id: id.into(), ..Default::default() }).stack,
@@ -137,6 +138,21 @@ fn problem_has_one_beginning_and_one_end_across_leaders() {
     let new_leader = DiaryEntry { open: vec!["b".into(), "c".into()], ..entry(DiaryKind::OpenProblems, "", 6) };
     let all = vec![begin("a", 1), begin("b", 2), begin("c", 3), begin("b", 5), new_leader, end("b", 8), end("d", 9)];
     assert_eq!(events(all, TimelineKind::Problem), ["a 1-6 r0 x1", "b 2-8 r0 x1", "c 3-open r0 x1"]);
+}
+
+#[test]
+fn drain_and_move_are_one_event_each_for_all_managers() {
+    let drain = entry(DiaryKind::Outage, "drain/n2", 1);
+    let step = |text: &str, minute, is_end| DiaryEntry {
+        text: text.into(),
+        index: minute,
+        is_end,
+        ..entry(DiaryKind::Outage, "move/1", minute)
+    };
+    let mut entries = vec![drain.clone(), drain, step("is moving", 2, false), step("is moving", 3, false)];
+    assert_eq!(events(entries.clone(), TimelineKind::Node), ["drain/n2 1-0 r0 x1", "is moving 2-open r0 x1"]);
+    entries.extend([step("has moved", 5, false), step("", 5, true), step("has moved", 6, false), step("", 6, true)]);
+    assert_eq!(events(entries, TimelineKind::Node), ["drain/n2 1-0 r0 x1", "has moved 2-5 r0 x1"]);
 }
 
 #[test]

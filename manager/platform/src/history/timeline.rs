@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use skep_proto::model::history::MINUTE_MS;
 use skep_proto::pb::{self, DiaryEntry, DiaryKind, TimelineEvent, TimelineKind};
 
+use super::facts::{DRAIN_PREFIX, MOVE_PREFIX};
+
 /// A failure or a bad minute within this time after the last one continues its event.
 const FOLD_MS: u64 = 10 * MINUTE_MS;
 
@@ -25,8 +27,9 @@ impl MergedDiary {
     pub(super) fn new(all: Vec<DiaryEntry>) -> Self {
         let mut unique = BTreeMap::<_, DiaryEntry>::new();
         for entry in all {
-            // Each manager notes a removal by its own clock.
-            let at = if entry.kind() == DiaryKind::Removal { 0 } else { entry.at };
+            // Each manager notes a removal by its own clock, and a move at the step that it has seen.
+            let has_own_time = entry.kind() == DiaryKind::Removal || entry.subject.starts_with(MOVE_PREFIX);
+            let at = if has_own_time { 0 } else { entry.at };
             let known = unique
                 .entry((entry.kind, entry.subject.clone(), at, entry.spec_version, entry.is_end))
                 .or_insert_with(|| entry.clone());
@@ -168,6 +171,7 @@ impl MergedDiary {
                         }
                     }
                 }
+                DiaryKind::Outage if entry.subject.starts_with(DRAIN_PREFIX) => events.push(event(TimelineKind::Node)),
                 kind @ (DiaryKind::Outage | DiaryKind::Problem) if entry.is_end => {
                     open.remove(&(kind, entry.subject.as_str())).into_iter().for_each(close);
                 }
