@@ -33,6 +33,7 @@ const FILES: &[&str] = &[
     "raft",
     "access",
     "volumes",
+    "standbys",
     "backups",
     "rescue",
     "follow",

@@ -4,6 +4,7 @@ pub(crate) mod bucket;
 mod holders;
 mod moments;
 mod pauses;
+mod standbys;
 mod unattended;
 
 use std::fs;

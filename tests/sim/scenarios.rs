@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 /// The situations that must occur in the default seeds.
-pub(crate) const REQUIRED: [&str; 47] = [
+pub(crate) const REQUIRED: [&str; 48] = [
     "autoscaler steps",
     "autoscaler steps down",
     "backups restored",
@@ -43,6 +43,7 @@ pub(crate) const REQUIRED: [&str; 47] = [
     "stack rollbacks",
     "stack rollbacks after a failure",
     "stacks removed",
+    "standbys taken",
     "start-first steps",
     "tasks returned to their volumes",
     "update steps",

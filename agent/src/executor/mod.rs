@@ -70,4 +70,4 @@ pub use load::disk_space;
 pub use manager::{Sessions, ask_leader};
 pub use run::RuntimeExecutor;
 pub use supervisor::{TaskSettings, remove_task_files};
-pub use volume_moves::requests as volume_requests;
+pub use volume_moves::{MoveShortcut, requests as volume_requests};

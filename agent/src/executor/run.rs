@@ -73,7 +73,7 @@ pub struct RuntimeExecutor {
     /// The images for which the registry has accepted the login of a service.
     proven_images: parking_lot::Mutex<std::collections::BTreeSet<(skep_proto::model::ServiceId, String)>>,
     history: Arc<NodeHistory>,
-    backup_jobs: watch::Sender<Vec<pb::BackupJob>>,
+    backup_jobs: watch::Sender<pb::BackupJobs>,
 }
 
 impl RuntimeExecutor {
@@ -115,9 +115,14 @@ impl RuntimeExecutor {
         self.supervisor.manager.sessions()
     }
 
-    /// Returns the backup jobs of this node. The value counts as changed once the leader has sent it.
+    /// Lets the moves of volumes use standbys.
+    pub fn use_shortcut(&self, shortcut: Arc<dyn super::MoveShortcut>) {
+        self.mover.shortcut.get_or_init(|| shortcut);
+    }
+
+    /// Returns the backup jobs and the standbys of this node. The value counts as changed once the leader has sent it.
     #[must_use]
-    pub fn backup_jobs(&self) -> watch::Receiver<Vec<pb::BackupJob>> {
+    pub fn backup_jobs(&self) -> watch::Receiver<pb::BackupJobs> {
         self.backup_jobs.subscribe()
     }
 
@@ -311,7 +316,7 @@ impl Executor for RuntimeExecutor {
             self.mover.orders.send_replace(page.volume_orders.clone());
         }
         if let Some(assigned) = &page.backup_jobs {
-            self.backup_jobs.send_replace(assigned.jobs.clone());
+            self.backup_jobs.send_replace(assigned.clone());
         }
     }
 

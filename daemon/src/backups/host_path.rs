@@ -19,7 +19,7 @@ use skep_proto::model::mount::clean_path;
 use super::install::CopyStage;
 use super::{RepoResult, local, refused};
 
-const FILE: &str = ".skep-mounted-file";
+pub(super) const FILE: &str = ".skep-mounted-file";
 
 /// A larger file gets no snapshots, because its writers pause while it is copied.
 const FILE_BYTES_MAX: u64 = 256 << 20;
@@ -96,7 +96,7 @@ impl PathCopy {
         self.path.parent().unwrap_or(&self.path)
     }
 
-    fn folder(&self) -> PathBuf {
+    pub(super) fn folder(&self) -> PathBuf {
         self.parent().join(format!(".skep-restoring-{}", self.copy))
     }
 

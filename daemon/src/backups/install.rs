@@ -116,6 +116,11 @@ impl RestoredCopy {
         }
     }
 
+    /// Returns the folder for the files.
+    pub(super) fn files(&self) -> PathBuf {
+        self.of_path().map_or_else(|| self.volumes.restored_files(&self.copy), |path| path.folder())
+    }
+
     /// Returns the free space for the files.
     pub(super) fn room_bytes(&self) -> RepoResult<u64> {
         self.of_path().map_or_else(|| self.volumes.room_bytes().map_err(local), |path| path.room_bytes())
@@ -151,7 +156,7 @@ impl RestoredCopy {
         }
     }
 
-    fn stage(&self) -> CopyStage {
+    pub(super) fn stage(&self) -> CopyStage {
         if let Some(path) = self.of_path() {
             path.stage()
         } else if self.volumes.is_restored_from(self.name(), &self.copy) {

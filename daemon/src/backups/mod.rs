@@ -7,6 +7,7 @@
 //! - **Crash.** The next daemon gets the jobs again and repeats their current phase. A snapshot exists
 //!   only when its last object is written, and a pause ends with the daemon.
 //! - **Trackers** of large volumes outlive their jobs, and end with the daemon (`tracking.rs`).
+//! - **Standbys** have no jobs. Their feeds run while the leader lists them (`standby`).
 //! - **Damage.** Each job reports the damage that it meets. The next snapshot heals it (`mending.rs`).
 //! - **Room.** After a snapshot on a holder, the node forgets the oldest snapshots that exceed the budget or the
 //!   room there, and frees their data (`room.rs`, `budget.rs`). Other targets free expired data in the daily checks.
@@ -31,6 +32,7 @@ mod restore;
 mod retention;
 mod room;
 mod snapshot;
+mod standby;
 mod target_rules;
 mod targets;
 mod tracking;
@@ -41,6 +43,7 @@ use skep_proto::chain::chain;
 
 pub(crate) use holder::Holder;
 pub(crate) use listing::describe as describe_snapshot;
+pub(crate) use standby::HeldStandbys;
 pub(crate) use targets::{Targets, check_writer, direct_storage, open_state, repository_key};
 pub(crate) use tracking::trackers;
 pub(crate) use worker::BackupWorker;

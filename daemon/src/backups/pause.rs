@@ -6,31 +6,49 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use skep_backup::{Pause, RepoError, RepoErrorKind};
-use skep_engine::container::{ContainerDetails, Containers, MountPoint};
+use skep_engine::container::{ContainerDetails, ContainerState, Containers, MountPoint};
 use skep_proto::pb;
 use skep_runtime::lifecycle::Hold;
+use tokio::sync::watch;
 
-use super::{RepoResult, blocking, host_path, local};
+use super::{BackupWorker, RepoResult, blocking, host_path, local};
 
 /// The ids of some containers, each with the time of its last start.
 type Starts = BTreeSet<(String, u64)>;
 
-/// The pauses of one snapshot.
+/// The pauses of one snapshot, or of one round of a standby.
 pub(super) struct WriterPause {
     containers: Containers,
+    paused: watch::Sender<BTreeSet<String>>,
     directories: Vec<PathBuf>,
     limit: Duration,
     last_fitting: Duration,
+    turn: Mutex<Option<PauseTurn>>,
     held: Mutex<Option<(Hold, Starts, Instant)>>,
     longest: Mutex<Duration>,
 }
 
-impl WriterPause {
-    pub(super) fn new(containers: Containers, directories: Vec<PathBuf>, limit: Duration) -> Self {
-        let last_fitting = Duration::ZERO;
-        Self { containers, directories, limit, last_fitting, held: Mutex::default(), longest: Mutex::default() }
-    }
+/// The right to suspend some containers. A second pause would end the first one.
+struct PauseTurn {
+    paused: watch::Sender<BTreeSet<String>>,
+    ids: BTreeSet<String>,
+}
 
+impl Drop for PauseTurn {
+    fn drop(&mut self) {
+        self.paused.send_modify(|paused| paused.retain(|id| !self.ids.contains(id)));
+    }
+}
+
+impl BackupWorker {
+    pub(super) fn writer_pause(&self, directories: Vec<PathBuf>, limit: Duration) -> WriterPause {
+        let (containers, paused) = (self.containers.clone(), self.paused.clone());
+        let (last_fitting, turn, held, longest) = Default::default();
+        WriterPause { containers, paused, directories, limit, last_fitting, turn, held, longest }
+    }
+}
+
+impl WriterPause {
     /// Adds what the leader knows about the earlier pauses of the volumes of a job.
     pub(super) fn with_history(self, job: &pb::BackupJob) -> Self {
         let statuses = job.volumes.iter().flat_map(|it| &it.repositories).filter_map(|it| it.status.as_ref());
@@ -44,13 +62,23 @@ impl WriterPause {
     }
 
     fn writers(&self) -> Starts {
-        let writes = |mount: &MountPoint| {
-            let paths = [&mount.source, &host_path::behind(self.containers.volumes(), mount)];
-            mount.is_writable && self.directories.iter().any(|it| paths.iter().any(|path| path.starts_with(it)))
-        };
-        let is_writer = |it: &ContainerDetails| it.started_ns > 0 && it.mounts.iter().any(writes);
-        self.containers.list().into_iter().filter(is_writer).map(|it| (it.id, it.started_ns)).collect()
+        writers(&self.containers, &self.directories).into_iter().map(|it| (it.id, it.started_ns)).collect()
     }
+}
+
+/// Returns the containers that have started with a writable mount of these directories.
+fn writers(containers: &Containers, directories: &[PathBuf]) -> Vec<ContainerDetails> {
+    let writes = |mount: &MountPoint| {
+        let paths = [&mount.source, &host_path::behind(containers.volumes(), mount)];
+        mount.is_writable && directories.iter().any(|it| paths.iter().any(|path| path.starts_with(it)))
+    };
+    containers.list().into_iter().filter(|it| it.started_ns > 0 && it.mounts.iter().any(writes)).collect()
+}
+
+pub(super) fn has_running_writer(containers: &Containers, directories: &[PathBuf]) -> bool {
+    writers(containers, directories)
+        .iter()
+        .any(|it| matches!(it.state, ContainerState::Running | ContainerState::Paused))
 }
 
 fn expired(text: String) -> RepoError {
@@ -61,6 +89,22 @@ fn expired(text: String) -> RepoError {
 impl Pause for WriterPause {
     fn limit(&self) -> Duration {
         self.limit
+    }
+
+    async fn take_turn(&self) {
+        let (ids, mut changes) =
+            (BTreeSet::from_iter(self.writers().into_iter().map(|(id, _)| id)), self.paused.subscribe());
+        let take = |paused: &mut BTreeSet<String>| {
+            let is_free = paused.is_disjoint(&ids);
+            if is_free {
+                paused.extend(ids.iter().cloned());
+            }
+            is_free
+        };
+        while !self.paused.send_if_modified(take) {
+            drop(changes.changed().await);
+        }
+        *self.turn.lock() = Some(PauseTurn { paused: self.paused.clone(), ids });
     }
 
     async fn freeze(&self, limit: Duration) -> RepoResult<()> {
@@ -80,7 +124,7 @@ impl Pause for WriterPause {
     }
 
     async fn thaw(&self) -> RepoResult<()> {
-        let held = self.held.lock().take();
+        let (_turn, held) = (self.turn.lock().take(), self.held.lock().take());
         let Some((hold, before, since)) = held else { return Ok(()) };
         let longest = self.longest().max(since.elapsed().min(self.limit));
         *self.longest.lock() = longest;

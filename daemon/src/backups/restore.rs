@@ -1,6 +1,7 @@
 //! Writes the copies of a restore beside the volumes, and then puts them in their places.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use skep_backup::Meter;
@@ -8,7 +9,7 @@ use skep_engine::container::{ContainerState, Containers};
 use skep_engine::volume::Volumes;
 use skep_proto::pb;
 
-use super::install::{Installation, RestoredCopy, install};
+use super::install::{CopyStage, Installation, RestoredCopy, install};
 use super::worker::TICK;
 use super::{BackupWorker, RepoResult, blocking, comparison, host_path, local, refused, snapshot};
 
@@ -71,6 +72,11 @@ impl BackupWorker {
     /// Writes and verifies the copies. A copy that an earlier daemon has completed stays.
     pub(super) async fn download(&self, job: &mut pb::BackupJob, meter: &Meter) -> RepoResult<()> {
         for (position, copy) in self.copies(job).await? {
+            if !copy.order.standby.is_empty() {
+                let standbys = Arc::clone(&self.standbys);
+                job.volumes[position].repositories[0].saved_at = blocking(move || standbys.prepare(&copy)).await?;
+                continue;
+            }
             let size_bytes = copy.order.repositories.first().map_or(0, |place| place.size_bytes);
             let begun = copy.clone();
             let begin = move || Ok((begun.begin()?, begun.room_bytes()?));
@@ -113,13 +119,26 @@ impl BackupWorker {
         Ok(())
     }
 
+    /// A failure would delete the copies, and one from a standby may be the only one with its writes.
+    fn try_install(&self, copies: &[RestoredCopy]) -> Installation {
+        let standbys = Vec::from_iter(copies.iter().filter(|copy| !copy.order.standby.is_empty()));
+        if let Err(error) = standbys.iter().try_for_each(|copy| self.standbys.hand_over(copy)) {
+            return Installation::Blocked(error);
+        }
+        match install(copies, |copy| check(&self.containers, copy, false)) {
+            Installation::Failed(error) if standbys.iter().any(|copy| copy.stage() != CopyStage::Lost) => {
+                Installation::Blocked(error)
+            }
+            installation => installation,
+        }
+    }
+
     /// Gives the copies the names of their volumes. Once it has replaced files, it outwaits every obstacle.
     pub(super) async fn install(&self, job: &mut pb::BackupJob) -> RepoResult<()> {
         let copies = RestoredCopy::of_job(self.containers.volumes(), job);
         let installed = loop {
-            let containers = self.containers.clone();
-            let copies = copies.clone();
-            match blocking(move || Ok(install(&copies, |copy| check(&containers, copy, false)))).await? {
+            let (worker, copies) = (self.clone(), copies.clone());
+            match blocking(move || Ok(worker.try_install(&copies))).await? {
                 Installation::Done(ids) => break Ok(ids),
                 Installation::Failed(error) => break Err(error),
                 Installation::Blocked(error) => {

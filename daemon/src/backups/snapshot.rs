@@ -79,6 +79,7 @@ fn absence(wanted: &pb::BackupJobVolume) -> String {
 
 /// Copies a mounted file into a folder while its writers pause, and returns that folder.
 async fn copied_file(file: PathBuf, folder: PathBuf, pause: &WriterPause) -> RepoResult<CaptureSource> {
+    pause.take_turn().await;
     pause.freeze(pause.limit()).await?;
     let copied = blocking(move || host_path::copy_file(&file, &folder).map(|()| folder)).await;
     pause.thaw().await.and(copied).map(|folder| CaptureSource::Directory(folder.into()))
@@ -232,7 +233,7 @@ impl BackupWorker {
             let names = [found.path.clone(), wanted.source.clone().into()];
             if found.path.is_file() {
                 let names = if policy.mode == CaptureMode::Live { Vec::new() } else { names.into() };
-                let pause = WriterPause::new(self.containers.clone(), names, policy.max_pause);
+                let pause = self.writer_pause(names, policy.max_pause);
                 source = copied_file(found.path, work.join("file"), &pause).await?;
             } else if let CaptureMode::Command(text) = &policy.mode
                 && let Some((output, command)) = command::start(&self.containers, &found, wanted, text).await?
@@ -254,7 +255,7 @@ impl BackupWorker {
         if request.volumes.is_empty() {
             return Ok(());
         }
-        let pause = (!paused.is_empty()).then(|| WriterPause::new(self.containers.clone(), paused, limit));
+        let pause = (!paused.is_empty()).then(|| self.writer_pause(paused, limit));
         let pause = pause.map(|pause| Arc::new(pause.with_history(job)));
         request.pause = pause.clone().map(|pause| -> Arc<dyn Pause> { pause });
         let report = capture(request, meter).await;
@@ -262,6 +263,7 @@ impl BackupWorker {
         job.pause_ms = pause.map_or(0, |pause| millis(pause.longest()));
         let report = report.map_err(|error| with_remedy(error, job))?;
         job.pause_ms = millis(report.pause);
+        self.overtake_snapshot(job);
         record(job, report, &repositories, keep).await;
         if job.cause() == pb::SnapshotCause::Job {
             drop_if_unchanged(job, &repositories.concat()).await;

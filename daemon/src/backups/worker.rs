@@ -1,15 +1,18 @@
 //! Starts and cancels the jobs that the leader lists, and reports on them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::standby::RunningFeed;
+use parking_lot::Mutex;
 use skep_backup::{Meter, RepoError, Trackers, retrying};
 use skep_engine::container::Containers;
 use skep_engine::volume::Volumes;
+use skep_proto::model::NodeId;
 use skep_proto::pb::{self, BackupJobKind as Kind, BackupJobPhase as Phase};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -18,7 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::snapshot::PATH_CACHE;
 use super::targets::check_writer;
-use super::{RepoResult, Targets, blocking, local, refused};
+use super::{HeldStandbys, Holder, RepoResult, Targets, blocking, local, refused};
 
 /// Interval of reports.
 pub(super) const TICK: Duration = Duration::from_secs(1);
@@ -35,9 +38,15 @@ type RunningJobs = BTreeMap<(String, Phase), AbortOnDropHandle<()>>;
 /// Does the backup jobs of this node.
 #[derive(Clone, Debug)]
 pub(crate) struct BackupWorker {
-    pub(crate) targets: Targets,
-    pub(crate) containers: Containers,
-    pub(crate) trackers: Option<Trackers>,
+    pub(super) targets: Targets,
+    pub(super) containers: Containers,
+    pub(super) trackers: Option<Trackers>,
+    pub(super) holder: Arc<Holder>,
+    pub(super) standbys: Arc<HeldStandbys>,
+    /// The containers that a pause has, or is about to suspend.
+    pub(super) paused: watch::Sender<BTreeSet<String>>,
+    /// The feeds of this node's volumes, by the ids of their standbys.
+    pub(super) feeds: Arc<Mutex<BTreeMap<String, Arc<RunningFeed>>>>,
 }
 
 /// What a node does in one phase of a job.
@@ -83,11 +92,26 @@ fn is_unused_cache(volumes: &Volumes, entry: &fs::DirEntry) -> bool {
 }
 
 impl BackupWorker {
-    /// Follows the jobs in the assignments, until the caller drops the future.
-    pub(crate) async fn run(self, mut assigned: watch::Receiver<Vec<pb::BackupJob>>) {
+    pub(crate) fn new(
+        targets: Targets,
+        holder: Arc<Holder>,
+        containers: Containers,
+        trackers: Option<Trackers>,
+    ) -> Self {
+        let (standbys, paused) = (Arc::clone(&holder.standbys), watch::Sender::default());
+        Self { targets, containers, trackers, holder, standbys, paused, feeds: Arc::default() }
+    }
+
+    /// Follows the jobs and the standbys in the assignments, until the caller drops the future.
+    pub(crate) async fn run(self, node: NodeId, assigned: watch::Receiver<pb::BackupJobs>) {
+        let held = Arc::clone(&self.standbys).run(node, self.targets.clone());
+        tokio::join!(held, self.clone().feed_standbys(assigned.clone()), self.do_jobs(assigned));
+    }
+
+    async fn do_jobs(&self, mut assigned: watch::Receiver<pb::BackupJobs>) {
         let mut running = RunningJobs::new();
         while assigned.changed().await.is_ok() {
-            let jobs = assigned.borrow_and_update().clone();
+            let jobs = assigned.borrow_and_update().jobs.clone();
             running.retain(|(id, phase), _| jobs.iter().any(|job| job.id == *id && job.phase() == *phase));
             let open = jobs.iter().map(|job| job.id.clone()).collect();
             if let Err(error) = self.sweep(open).await {
@@ -122,10 +146,12 @@ impl BackupWorker {
         let _cancels = cancel.drop_guard();
         let report = pb::BackupJobReport { id: job.id.clone(), phase: job.phase, ..Default::default() };
         job.notices.clear();
+        // The copy of a standby to another disk counts no bytes, and waits for no network.
+        let limit = if job.volumes.iter().all(|it| it.standby.is_empty()) { STALL_MAX } else { Duration::MAX };
         let result = tokio::select! {
             result = Box::pin(self.do_step(step, &mut job, &meter)) => result,
             // An installation has no time limit, and reports its obstacles itself.
-            stalled = self.report_progress(&report, &meter), if step != JobStep::Install => Err(stalled),
+            stalled = self.report_progress(&report, &meter, limit), if step != JobStep::Install => Err(stalled),
         };
         job.error = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
         if let Some(failure) = result.err().as_ref().and_then(super::failure_of) {
@@ -173,10 +199,10 @@ impl BackupWorker {
     }
 
     /// Returns only if the job makes no progress.
-    async fn report_progress(&self, report: &pb::BackupJobReport, meter: &Meter) -> RepoError {
+    async fn report_progress(&self, report: &pb::BackupJobReport, meter: &Meter, limit: Duration) -> RepoError {
         let mut last = [0; 3];
         let mut since = Instant::now();
-        while since.elapsed() < STALL_MAX {
+        while since.elapsed() < limit {
             sleep(TICK).await;
             let is_moment_fixed = meter.is_moment_fixed();
             self.report(&pb::BackupJobReport { done_bytes: meter.bytes(), is_moment_fixed, ..report.clone() }).await;

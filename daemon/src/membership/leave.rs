@@ -15,7 +15,7 @@ use super::join::{gets_session, withdraw_unfinished_join};
 use super::machine::Machine;
 use super::manager::stop_manager;
 use super::state::{Active, MembershipState, NOT_IN_A_SWARM, SharedState};
-use crate::backups::Holder;
+use crate::backups::{HeldStandbys, Holder};
 use crate::gate::Gate;
 
 /// Time limit for a demoted manager to become a worker. The node needs a new certificate, and the
@@ -118,6 +118,11 @@ pub(super) async fn leave(machine: &Machine, shared: &SharedState, force: bool) 
     }
     shared.update_gate(&state);
     machine.remove_all().await?;
+    let dir = machine.config.containers.volumes().standby_dir();
+    let kept = spawn_blocking(move || HeldStandbys::remove_current(&dir)).await?;
+    warnings.extend(
+        kept.iter().map(|path| format!("{} stays, because it may be the newest copy of a volume", path.display())),
+    );
     warnings.extend(data.map(|data| format!("the swarm has lost access to {data}; the files stay on this machine")));
     Ok(warnings)
 }

@@ -28,7 +28,7 @@ use super::pending_join::JoinStore;
 use super::state::Active;
 use super::{manager, own_address};
 use crate::address;
-use crate::backups::{BackupWorker, Holder, Targets};
+use crate::backups::{BackupWorker, HeldStandbys, Holder, Targets};
 use crate::data_dir::SwarmFile;
 use crate::task_sockets::TaskSockets;
 
@@ -156,10 +156,13 @@ impl Machine {
         let keeper_task =
             AbortOnDropHandle::new(tokio::spawn(skep_agent::keeper::inform(self.config.keeper.clone(), agent.view())));
         let (known_epoch, has_new_managers, cancel_join) = (ClusterEpoch::default(), false, CancellationToken::new());
-        let holder = Holder::new(&self.config.data_dir, agent.view(), sessions.clone());
+        let standbys = HeldStandbys::new(self.config.containers.volumes().standby_dir(), jobs.clone());
+        let holder = Holder::new(&self.config.data_dir, agent.view(), sessions.clone(), standbys);
         let targets = Targets::new(sessions, Arc::clone(&holder));
         let trackers = crate::backups::trackers(&self.config.data_dir);
-        let backups = BackupWorker { targets: targets.clone(), containers: self.config.containers.clone(), trackers };
+        let backups = BackupWorker::new(targets.clone(), Arc::clone(&holder), self.config.containers.clone(), trackers);
+        executor.use_shortcut(Arc::new(backups.clone()));
+        let backups = backups.run(identity.node, jobs);
         let calls = crate::grpc::node::serve(self.config.clone(), executor, Arc::clone(&holder));
         Ok(Box::new(Active {
             swarm,
@@ -173,7 +176,7 @@ impl Machine {
             keeper_task,
             targets,
             leader_task: AbortOnDropHandle::new(tokio::spawn(async move {
-                tokio::join!(backups.run(jobs), holder.hand_over_regularly(), calls);
+                tokio::join!(backups, holder.hand_over_regularly(), calls);
             })),
         }))
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use skep_api::link::ApiLink;
-use skep_manager::LocalApi;
+use skep_manager::{LocalApi, sys};
 use skep_proto::pb::backups_client::BackupsClient;
 use skep_proto::pb::routes_client::RoutesClient;
 use skep_proto::pb::{self, CertificateState, RouteState};
@@ -31,6 +31,7 @@ impl Collector for LeaderMetrics {
         let page = &mut MetricsPage(encoder);
         self.write_targets(page)?;
         self.write_volumes(page)?;
+        self.write_standbys(page)?;
         self.write_routes(page)
     }
 }
@@ -113,6 +114,25 @@ impl LeaderMetrics {
             "skep_snapshot_check_failed",
             "Whether the last check has failed.",
             each(|it| (!it.check_error.is_empty()).into()),
+        )
+    }
+
+    fn write_standbys(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
+        let now_ms = sys::now().0;
+        let ages = self.volumes.iter().filter_map(|it| {
+            let standby = it.standby.as_ref().filter(|standby| standby.saved_at > 0)?;
+            let labels = [
+                ("volume", it.volume.as_str()),
+                ("stack", it.stack.as_str()),
+                ("node", it.node_name.as_str()),
+                ("standby_node", standby.node_name.as_str()),
+            ];
+            Some((labels, now_ms.saturating_sub(standby.saved_at) / 1000))
+        });
+        page.gauges(
+            "skep_standby_age_seconds",
+            "Age of a standby with a whole copy, by `volume`, `stack`, `node` and `standby_node`.",
+            ages,
         )
     }
 

@@ -8,7 +8,7 @@ use skep_proto::model::data_mark::DataContent;
 use skep_proto::model::{Moment, NodeId, NodeState, Service, ServiceId, VolumeMove};
 use skep_proto::pb::{self, BackupJobKind};
 
-use crate::backups::StepData;
+use crate::backups::{StepData, standby_orders};
 use crate::releases::Findings;
 use crate::releases::Trials;
 use skep_manager_state::store::{Release, State};
@@ -33,7 +33,10 @@ impl PlatformRules for Answers {
 
     fn orders(&self, state: &State, node: NodeId) -> NodeOrders {
         let jobs = state.backup_jobs_on(node).map(|job| job_for_node(state, job)).collect();
-        NodeOrders { moves: volume_orders(state, node), jobs: pb::BackupJobs { jobs } }
+        NodeOrders {
+            moves: volume_orders(state, node),
+            jobs: pb::BackupJobs { jobs, standbys: standby_orders(state, node) },
+        }
     }
 }
 

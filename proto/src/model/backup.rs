@@ -104,6 +104,14 @@ impl pb::BackupTarget {
     }
 }
 
+impl pb::DiskSpace {
+    /// Returns the space that backups leave to the applications: 15% of the disk, up to 20 GiB.
+    #[must_use]
+    pub fn backup_reserve_bytes(&self) -> u64 {
+        (self.total_bytes / 100 * 15).min(20 << 30)
+    }
+}
+
 impl pb::WriteTracking {
     /// Says why a pause must read all changed files of the volume, if that has another cause than its small size.
     #[must_use]
@@ -124,6 +132,12 @@ impl pb::VolumeBackup {
     #[must_use]
     pub fn is_doubtful(&self, time: u64) -> bool {
         self.tracking.as_ref().is_some_and(|it| (it.doubtful_since..it.doubtful_until).contains(&time))
+    }
+
+    /// Returns the standby, unless it has other data than the volume has now.
+    #[must_use]
+    pub fn current_standby(&self) -> Option<&pb::Standby> {
+        self.standby.as_ref().filter(|it| it.data_id == self.data_id)
     }
 
     /// Returns whether any target has a snapshot.

@@ -109,6 +109,12 @@ impl OnDisconnect {
         let gone = self.stops_after()? + WATCHDOG_DELAY + stop_grace + KILL_TIME;
         Some(Duration::from_millis(millis(gone).saturating_mul(41).div_ceil(40)))
     }
+
+    /// Returns the longest time for [`Self::StopAfter`], in whole seconds, whose [`Self::fence`] ends within `fence`.
+    #[must_use]
+    pub fn stop_time_for(fence: Duration, stop_grace: Duration) -> Duration {
+        Duration::from_secs((fence * 40 / 41).saturating_sub(WATCHDOG_DELAY + stop_grace + KILL_TIME).as_secs())
+    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use crate::dashboard::browser::ProcessGroup;
 use crate::support::swarm::Swarm;
 use crate::support::{CommandResult, Machine, SOON, can_run, wait_for, wait_for_value};
 
-fn deploy(machine: &Machine) -> CommandResult {
+pub(super) fn deploy(machine: &Machine) -> CommandResult {
     let mounts = "secrets: [word], volumes: ['data:/d', './sent:/sent:ro']";
     let text = format!(
         "x-skep: {{recover_after: 30s}}\nsecrets: {{word: {{file: word}}}}\nvolumes: {{data: }}\nservices:\n  \
@@ -24,7 +24,7 @@ fn deploy(machine: &Machine) -> CommandResult {
 }
 
 #[track_caller]
-fn wait_for_text(machine: &Machine, line: &str, part: &str) -> String {
+pub(super) fn wait_for_text(machine: &Machine, line: &str, part: &str) -> String {
     wait_for(part, SOON * 2, || Some(skep(machine, line).out).filter(|text| text.contains(part)))
 }
 
@@ -49,12 +49,14 @@ fn leader_recovers_a_stack_whose_node_is_cut_off_and_says_what_is_lost() {
     let all = &swarm.machines;
     let first =
         wait_for("the target", SOON, || Some(deploy(&all[0])).filter(|it| !it.err.contains("no backup target")));
-    assert_has(&first.err, "if the node of shop_db is lost for 30 seconds, it stops, and restarts elsewhere");
+    assert_has(&first.err, "if the node of shop_db is lost for 30 seconds, it stops, and restarts on its standby");
+    assert_eq!(first.err.matches("a second, UNENCRYPTED copy").count(), 1, "{first:?}");
     first.ok();
-    assert!(!deploy(&all[0]).err.contains("is lost for"));
+    assert!(!deploy(&all[0]).err.contains("standby"));
     let lost = home(all, "shop_data");
     let (old, manager) = (&all[lost], &all[(lost + 1) % 3]);
-    save(manager, old, "shop_data", "monday");
+    save(manager, old, "shop_data", "sunday");
+    super::standbys::write(all, lost, "monday");
     swarm.network.cable(old, false);
 
     let advice = format!("`skep node update --availability pause {}` prevents this", old.hostname);
@@ -68,7 +70,12 @@ fn leader_recovers_a_stack_whose_node_is_cut_off_and_says_what_is_lost() {
     assert_eq!(old.column(&["ps", "--filter", "name=shop_db"], "{{.ID}}"), [""; 0], "two writers");
     wait_for_rows(&all[new], "shop_data", "monday");
     let problems = wait_for_text(manager, "problems", "shop was recovered");
-    assert!(problems.contains("without the writes from") && !problems.contains("failed repeatedly"), "{problems}");
+    assert!(
+        problems.contains("with its standby, without the writes from")
+            && problems.contains("only cut off")
+            && !problems.contains("failed repeatedly"),
+        "{problems}"
+    );
     wait_for_text(manager, "timeline shop", "without the writes from");
 
     swarm.network.cable(old, true);

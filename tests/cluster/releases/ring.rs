@@ -4,6 +4,7 @@
 //! the size of the uploads.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::time::Instant;
 
 use super::clients::Clients;
@@ -20,6 +21,10 @@ volumes: {uploads: }
 ";
 
 const SERVER: &str = "postgres:17-alpine";
+
+/// Fails if a table or an index is damaged.
+const AMCHECK: &str = "PGPASSWORD=$(cat /run/secrets/db_password) $(find /usr/lib/postgresql -name pg_amcheck) \
+                       -U postgres --all --install-missing --heapallindexed --parent-check";
 
 fn setting(name: &str, default: usize) -> usize {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
@@ -50,9 +55,12 @@ fn outage(site: &mut Site, round: usize) {
     in_database(&site.swarm, &format!("touch /uploads/{round}"));
     let (lost, _) = task_of(&site.swarm, "notes_db");
     let other = (lost + 1) % 3;
-    let taken = skep(&site.swarm.machines[other], "volume snapshot create notes_db-data").ok();
-    assert!(taken.contains("notes_uploads: snapshot"), "{taken}");
-    println!("{taken}");
+    let has_mark = |machine: &Machine| {
+        let standbys = fs::read_dir(machine.data_dir().join("volumes/.standbys")).into_iter().flatten().flatten();
+        let mut trees = standbys.flat_map(|it| fs::read_dir(it.path().join("trees"))).flatten().flatten();
+        trees.any(|tree| tree.path().join(round.to_string()).exists())
+    };
+    wait_for("the standby", SOON * 3, || site.swarm.machines.iter().position(has_mark));
     let all = wait_for("later notes", SOON, || Some(clients.acknowledged()).filter(|it| it.len() > saved.len() + 20));
     drop(clients);
 
@@ -85,6 +93,9 @@ fn outage(site: &mut Site, round: usize) {
     let stored = numbers(&site.swarm.machines[index].skep(&["exec", &web, "python", "-c", PRINT_IDS]).ok());
     assert!(saved.is_subset(&stored) && all.is_subset(&notes_in_kept_copy(old)));
     assert_eq!(numbers(&in_database(&site.swarm, "ls /uploads")).len(), round + 1);
+    let timeline = skep(manager, "timeline notes").ok();
+    assert!(timeline.contains("with its standby") && !timeline.contains("with snapshot"), "{timeline}");
+    in_database(&site.swarm, AMCHECK);
 }
 
 #[test]

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_manager::backups::{RecoveryWatch, RestoreFacts, advance_jobs, start_due_jobs};
+use skep_manager::backups::{
+    RecoveryWatch, RestoreFacts, StandbyFacts, StandbyReports, advance_jobs, plan_standbys, start_due_jobs,
+};
 use skep_manager::store::{Change, State, Store, Transaction};
 use skep_proto::model::Moment;
 use skep_proto::pb;
@@ -20,6 +22,7 @@ const CHECK_PERIOD: Duration = Duration::from_secs(90);
 pub(crate) struct BackupLoop {
     /// Created in the first round.
     watch: Option<RecoveryWatch>,
+    pub(super) standbys: StandbyReports,
     pub(crate) is_proposing: bool,
 }
 
@@ -28,7 +31,7 @@ pub(super) fn put(job: pb::BackupJob) -> Change {
 }
 
 impl Simulation {
-    fn backup_loop(&mut self, manager: usize) -> Option<&mut BackupLoop> {
+    pub(super) fn backup_loop(&mut self, manager: usize) -> Option<&mut BackupLoop> {
         Some(&mut self.managers[manager].daemon.as_mut()?.term.as_mut()?.backups)
     }
 
@@ -50,23 +53,35 @@ impl Simulation {
     pub(super) fn lead_backups(&mut self, manager: usize) {
         let Some((store, now)) = self.idle_leader(manager) else { return };
         let state = store.read();
-        let mut steps = self.due_recoveries(manager, &state, now);
+        let reports = &self.backup_loop(manager).map(|own| own.standbys.clone()).unwrap_or_default();
+        let mut steps = self.due_recoveries(manager, &state, reports, now);
         if steps.is_empty() {
             steps = advance_jobs(&state, now, &BTreeSet::new(), &Default::default());
         }
         if steps.is_empty() {
             steps = start_due_jobs(&state, now, CHECK_PERIOD, self.ctx.rng.seed());
+            steps.extend(plan_standbys(
+                &state,
+                StandbyFacts { reports, room: Default::default(), now },
+                self.ctx.rng.seed(),
+            ));
         }
         drop(state);
         self.propose_in_turn(manager, steps, now);
     }
 
-    fn due_recoveries(&mut self, manager: usize, state: &State, now: Moment) -> Vec<Vec<Change>> {
+    fn due_recoveries(
+        &mut self,
+        manager: usize,
+        state: &State,
+        reports: &StandbyReports,
+        now: Moment,
+    ) -> Vec<Vec<Change>> {
         let watch = self.backup_loop(manager).and_then(|own| own.watch.take());
         let mut watch = watch.unwrap_or_else(|| RecoveryWatch::new(now));
         let mut steps = Vec::new();
-        for data in watch.review(state, |_| 0, now).1 {
-            let facts = RestoreFacts::new(data.records(state), self.target.list(), now);
+        for data in watch.review(state, reports, |_| 0, now).1 {
+            let facts = RestoreFacts::new(data.records(state, reports), self.target.list(), reports.clone(), now);
             let planned = watch.plan(state, &data, &facts, self.ctx.rng.seed());
             self.ctx.log(format_args!("manager {manager} recovers {data:?}: {:?}", planned.as_ref().map(|_| ())));
             let result = planned.map(|step| {

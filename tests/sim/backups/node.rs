@@ -47,6 +47,8 @@ impl Simulation {
             if self.agents[agent].frozen_until > self.ctx.now || !self.ctx.rng.chance(WORK_PERMILLE) {
                 continue;
             }
+            let verdict = check::invariant_recovery_takes_the_newest_copy(&self.agents, &store.read(), &job);
+            self.record_verdict(verdict);
             if let Err(failure) = self.end_phase(agent, &mut job) {
                 (job.error, job.failure) = ("an injected failure".to_owned(), failure.into());
             }
@@ -67,7 +69,9 @@ impl Simulation {
         match (job.kind(), job.phase()) {
             (Kind::Restore, Phase::Installing) => self.install(agent, job),
             _ if self.ctx.rng.chance(self.ctx.faults.step_failures) => return Err(BackupFailure::Unspecified),
-            (Kind::Restore, _) if self.ctx.rng.chance(DAMAGE_PERMILLE) => return Err(BackupFailure::DamagedSnapshot),
+            (Kind::Restore, _) if job.volumes[0].standby.is_empty() && self.ctx.rng.chance(DAMAGE_PERMILLE) => {
+                return Err(BackupFailure::DamagedSnapshot);
+            }
             (Kind::Restore, _) => self.stage(agent, job),
             (Kind::Snapshot, _) => return self.store_snapshots(agent, job),
             (Kind::Check | Kind::Probe | Kind::Remove, _) => {}
@@ -101,11 +105,16 @@ impl Simulation {
     }
 
     fn stage(&mut self, agent: usize, job: &pb::BackupJob) {
+        self.ctx.scenarios.count_if(!job.volumes[0].standby.is_empty(), "standbys taken");
+        let standbys = &self.agents[agent].executor.disk.standbys;
         let copy = |volume: &pb::BackupJobVolume| DataCopy {
             id: DataId::MIN.saturating_add(self.ctx.rng.below(u64::MAX)),
             generation: 0,
             state: CopyState::Current,
-            rows: self.target.0[&volume.repositories[0].snapshot].1.clone(),
+            rows: match volume.standby.as_str() {
+                "" => self.target.0[&volume.repositories[0].snapshot].1.clone(),
+                id => standbys.get(id).expect("a standby stays while a recovery takes it").rows[&volume.backup].clone(),
+            },
         };
         let staged = StagedRestore { copies: job.volumes.iter().map(copy).collect(), is_installed: false };
         self.agents[agent].executor.disk.restores.entry(job.id.clone()).or_insert(staged);

@@ -105,7 +105,7 @@ impl Simulation {
         let names = state.volume_backups().filter(|it| it.volume == volume).map(|it| it.name.clone()).collect();
         let snapshot = Some(pb::SnapshotSelector { volume: volume.to_owned(), ..Default::default() });
         let request = pb::RestoreSnapshotRequest { snapshot, ..Default::default() };
-        let facts = RestoreFacts::new(names, self.target.list(), now);
+        let facts = RestoreFacts::new(names, self.target.list(), Default::default(), now);
         let planned = plan_restore(state, &request, facts, self.ctx.rng.seed());
         self.ctx.log(format_args!("the operator restores {volume}: {:?}", planned.as_ref().map(|job| &job.id)));
         let steps = planned.into_iter().filter(|job| job.version == 0).map(|job| vec![put(job)]).collect();

@@ -46,7 +46,7 @@ pub(crate) use data::DataChecker;
 pub(crate) use peers::{invariant_node_has_the_peers_that_it_needs, needed_peers};
 pub(crate) use placement::check_schedule;
 pub(crate) use plans::{check_plan, invariant_autoscaler_scales_down_only_after_the_quiet_period};
-pub(crate) use restores::invariant_restore_never_installs_beside_a_writer;
+pub(crate) use restores::{invariant_recovery_takes_the_newest_copy, invariant_restore_never_installs_beside_a_writer};
 pub(crate) use secrets::{
     invariant_files_reach_only_the_node_of_a_living_task, invariant_new_version_rolls_the_services_that_ask_for_it,
     invariant_task_gets_the_version_that_its_spec_names,

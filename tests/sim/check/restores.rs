@@ -28,6 +28,24 @@ pub(crate) fn invariant_restore_never_installs_beside_a_writer(
     Ok(())
 }
 
+/// Only a user may give up the writes that a standby has. A former standby on a lost machine is unknown to the leader.
+pub(crate) fn invariant_recovery_takes_the_newest_copy(
+    agents: &[SimAgent],
+    state: &State,
+    job: &pb::BackupJob,
+) -> Verdict {
+    for volume in job.volumes.iter().filter(|it| job.attempt().is_some() && it.standby.is_empty()) {
+        let Some(standby) = state.volume_backup(&volume.backup).and_then(|it| it.current_standby()) else { continue };
+        let mut copies = agents.iter().filter_map(|agent| agent.executor.disk.standbys.get(&standby.id));
+        // The lost node may return during the restore, and feed its standby again.
+        if copies.any(|it| (volume.repositories[0].saved_at + 1..job.started_at).contains(&it.copy.saved_at)) {
+            let details = format!("restore {} takes a snapshot that is older than standby {}", job.id, standby.id);
+            return violated("recovery_takes_the_newest_copy", details);
+        }
+    }
+    Ok(())
+}
+
 /// What has become of the recoveries of the leader.
 #[derive(Debug, Default)]
 pub(crate) struct RecoveryChecker {

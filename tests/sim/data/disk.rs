@@ -12,7 +12,7 @@ use skep_proto::model::data_mark::{DataContent, DataId, DataMark};
 use skep_proto::model::{DataKind, NodeData, ServiceId, VolumeMoveId};
 use skep_proto::pb;
 
-use super::super::backups::StagedRestore;
+use super::super::backups::{SimStandby, StagedRestore};
 use super::super::rng::SimRng;
 use super::is_database;
 
@@ -96,6 +96,8 @@ pub(crate) struct DataDisk {
     pub(crate) watched_paths: Vec<String>,
     /// The copies of each restore, by the id of its job.
     pub(crate) restores: BTreeMap<String, StagedRestore>,
+    /// The standbys of other machines, by their ids.
+    pub(crate) standbys: BTreeMap<String, SimStandby>,
 }
 
 impl DataDisk {

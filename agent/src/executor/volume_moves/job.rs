@@ -3,7 +3,7 @@
 //! The source connects and sends a `VolumeOffer`. The target checks the offer, and answers with
 //! [`AGREED`]. The phase `Checking` ends here, so the usual obstacles are found while the users still
 //! run. In the phase `Copying`, the source then sends the tree of each volume, and [`AGREED`] if no
-//! container has used the volumes meanwhile.
+//! container has used the volumes meanwhile. It sends no tree if the target has answered with [`HAS_FILES`].
 //!
 //! A job that fails keeps its connection open until it is cancelled. So the managers hear the cause,
 //! and not the other node's complaint about a lost connection.
@@ -11,6 +11,7 @@
 
 use std::io::{self, BufWriter, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -20,7 +21,7 @@ use prost::Message;
 use skep_engine::container::{ContainerState, Containers};
 use skep_engine::volume::{VolumeError, Volumes};
 use skep_proto::chain::chain;
-use skep_proto::model::{MovePhase, VolumeMove};
+use skep_proto::model::{MovePhase, NodeId, VolumeMove};
 use skep_proto::pb;
 use skep_runtime::files::{FilesError, TransferMeter, measure_tree, receive_tree, send_tree};
 use tokio::sync::Notify;
@@ -29,6 +30,8 @@ use crate::executor::peer;
 use crate::identity::Identity;
 
 const AGREED: [u8; 1] = [1];
+/// The target will take the files from the standby of the offer.
+const HAS_FILES: [u8; 1] = [2];
 
 /// A copy fails if the other node neither sends nor reads for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -63,8 +66,25 @@ pub(super) enum JobError {
     NoRoom { needed: u64, free: u64 },
     #[error("connect to {address}; a firewall may block this TCP port")]
     Connect { address: SocketAddr, source: io::Error },
+    #[error("take the files of the standby")]
+    Standby(#[source] io::Error),
     #[error("exchange data with the other node")]
     Peer(#[from] io::Error),
+}
+
+/// The standbys of a node, as far as moves use them. All calls block.
+pub trait MoveShortcut: std::fmt::Debug + Send + Sync {
+    /// Returns whether these volumes of this node have a current standby on `target`.
+    fn has_standby(&self, names: &[String], target: NodeId) -> bool;
+    /// Sends that standby the last changes, and describes it. No container may use the volumes.
+    fn complete_standby(&self, names: &[String], target: NodeId) -> Option<pb::StandbyOrder>;
+    /// Returns whether this node has that standby, and it is whole.
+    fn can_take_standby(&self, offer: &pb::StandbyOrder, source: NodeId) -> bool;
+    /// Moves its files to these paths.
+    ///
+    /// # Errors
+    /// If it is no longer whole, or a rename fails.
+    fn take_standby(&self, offer: &pb::StandbyOrder, source: NodeId, roots: &[PathBuf]) -> io::Result<()>;
 }
 
 /// The input of a job.
@@ -75,6 +95,7 @@ pub(super) struct JobOrder {
     pub(super) own: Arc<Identity>,
     pub(super) volumes: Volumes,
     pub(super) containers: Containers,
+    pub(super) shortcut: Option<Arc<dyn MoveShortcut>>,
 }
 
 /// The state that a job shares with its thread.
@@ -190,12 +211,15 @@ impl JobOrder {
         out.write_all(&u32::try_from(offer.len()).unwrap_or(u32::MAX).to_le_bytes())?;
         out.write_all(&offer)?;
         out.flush()?;
-        out.get_mut().read_exact(&mut [0])?;
+        let mut answer = [0];
+        out.get_mut().read_exact(&mut answer)?;
         if !self.is_copy() {
             return Ok(());
         }
-        for name in &self.state.volumes {
-            send_tree(&self.volumes.get(name)?.path, &mut out, &progress.meter).map_err(files_error(name))?;
+        if answer != HAS_FILES {
+            for name in &self.state.volumes {
+                send_tree(&self.volumes.get(name)?.path, &mut out, &progress.meter).map_err(files_error(name))?;
+            }
         }
         // A container may have mounted a volume just before it was marked, and started later.
         self.state.volumes.iter().try_for_each(|name| self.check_unused(name, Some(began)))?;
@@ -207,13 +231,20 @@ impl JobOrder {
     fn offer(&self, meter: &TransferMeter) -> Result<pb::VolumeOffer, JobError> {
         let phase = pb::VolumeMovePhase::from(self.state.phase).into();
         let mut offer = pb::VolumeOffer { id: self.state.id.to_bytes(), phase, ..Default::default() };
-        for name in &self.state.volumes {
+        let (names, target) = (&self.state.volumes, self.state.target);
+        let shortcut = self.shortcut.as_ref().filter(|it| it.has_standby(names, target));
+        for name in names {
             offer.records.push(self.volumes.record_to_send(name, &self.own.node.to_string())?);
             if self.is_copy() {
                 self.volumes.mark_leaving(name, &self.state.id.to_string())?;
             }
             self.check_unused(name, None)?;
-            if !self.is_copy() {
+        }
+        offer.standby = shortcut.filter(|_| self.is_copy()).and_then(|it| it.complete_standby(names, target));
+        let is_unmeasured =
+            if self.is_copy() { shortcut.is_some() && offer.standby.is_none() } else { shortcut.is_none() };
+        if is_unmeasured {
+            for name in names {
                 offer.total_bytes += measure_tree(&self.volumes.get(name)?.path, meter).map_err(files_error(name))?;
             }
         }
@@ -251,18 +282,29 @@ impl JobOrder {
         if needed > free {
             return Err(JobError::NoRoom { needed, free });
         }
-        stream.write_all(&AGREED)?;
+        let offered =
+            self.shortcut.as_ref().zip(offer.standby.as_ref()).filter(|(_, it)| it.volumes.len() == roots.len());
+        let standby = offered.filter(|(own, offer)| self.is_copy() && own.can_take_standby(offer, self.state.source));
+        stream.write_all(if standby.is_some() { &HAS_FILES } else { &AGREED })?;
         stream.flush()?;
         if !self.is_copy() {
             return Ok(());
         }
         let mut trees = Vec::new();
-        for (name, root) in names.iter().zip(&roots) {
-            trees.push(receive_tree(root, &mut stream, &progress.meter).map_err(files_error(name))?);
+        if standby.is_none() {
+            for (name, root) in names.iter().zip(&roots) {
+                trees.push(receive_tree(root, &mut stream, &progress.meter).map_err(files_error(name))?);
+            }
         }
         stream.read_exact(&mut [0])?;
-        for ((name, record), tree) in names.iter().zip(&offer.records).zip(trees) {
+        // Until here, the source may die, and the standby is then the newest copy.
+        standby
+            .map_or(Ok(()), |(own, offer)| own.take_standby(offer, self.state.source, &roots))
+            .map_err(JobError::Standby)?;
+        for (name, tree) in names.iter().zip(trees) {
             tree.verify(&progress.meter).map_err(files_error(name))?;
+        }
+        for (name, record) in names.iter().zip(&offer.records) {
             self.volumes.complete_arrival(name, record)?;
         }
         Ok(())

@@ -18,4 +18,5 @@ mod job;
 mod orders;
 pub mod requests;
 
+pub use job::MoveShortcut;
 pub(super) use orders::VolumeMover;

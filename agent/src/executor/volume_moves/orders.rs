@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::job::{CopyJob, JobOrder};
+use super::job::{CopyJob, JobOrder, MoveShortcut};
 use crate::AgentView;
 use crate::identity::Identity;
 
@@ -36,6 +36,8 @@ pub(in crate::executor) struct VolumeMover {
     job_ended: Arc<Notify>,
     /// Has the current certificate.
     view: OnceLock<watch::Receiver<AgentView>>,
+    /// The daemon sets it once.
+    pub shortcut: Arc<OnceLock<Arc<dyn MoveShortcut>>>,
     /// The newest orders of a leader.
     pub orders: watch::Sender<Option<pb::VolumeOrders>>,
 }
@@ -56,19 +58,27 @@ struct MoveWork {
     job_ended: Arc<Notify>,
     volumes: Volumes,
     containers: Containers,
+    shortcut: Arc<OnceLock<Arc<dyn MoveShortcut>>>,
 }
 
 impl VolumeMover {
     pub(in crate::executor) fn new(containers: Containers) -> Self {
-        let job_ended = Arc::new(Notify::new());
+        let (job_ended, shortcut) = (Arc::new(Notify::new()), Arc::default());
         let work = MoveWork {
             jobs: BTreeMap::new(),
             cancelled: Vec::new(),
             job_ended: Arc::clone(&job_ended),
             volumes: containers.volumes().clone(),
             containers,
+            shortcut: Arc::clone(&shortcut),
         };
-        Self { work: Arc::new(Mutex::new(work)), job_ended, view: OnceLock::new(), orders: Default::default() }
+        Self {
+            work: Arc::new(Mutex::new(work)),
+            job_ended,
+            view: OnceLock::new(),
+            shortcut,
+            orders: Default::default(),
+        }
     }
 
     pub(in crate::executor) fn use_view(&self, view: watch::Receiver<AgentView>) {
@@ -186,7 +196,8 @@ impl MoveWork {
         let start = || {
             let target_address = order.target_address.parse().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
             let (volumes, containers) = (self.volumes.clone(), self.containers.clone());
-            let order = JobOrder { state: state.clone(), target_address, own: Arc::clone(own), volumes, containers };
+            let (state, own, shortcut) = (state.clone(), Arc::clone(own), self.shortcut.get().cloned());
+            let order = JobOrder { state, target_address, own, volumes, containers, shortcut };
             CopyJob::start(order, Arc::clone(&self.job_ended))
         };
         Some(self.jobs.entry(job_key(state, own)?).or_insert_with(start))

@@ -29,8 +29,8 @@ struct HolderLink {
     opened: Instant,
 }
 
-/// One repository on its holder.
-struct HeldStorage {
+/// One repository on its holder, or one standby.
+pub(in crate::backups) struct HeldStorage {
     own: Arc<Holder>,
     holder: NodeId,
     path: String,
@@ -54,7 +54,7 @@ impl Holder {
         Ok(storage.call(TargetMethod::List, &folder, pb::HolderCall::default()).await?.room_bytes)
     }
 
-    fn held_storage(self: &Arc<Self>, holder: &[u8], path: &str) -> RepoResult<HeldStorage> {
+    pub(in crate::backups) fn held_storage(self: &Arc<Self>, holder: &[u8], path: &str) -> RepoResult<HeldStorage> {
         let holder = NodeId::from_bytes(holder).map_err(|_| refused("no other node has a copy yet"))?;
         Ok(HeldStorage { own: Arc::clone(self), holder, path: path.to_owned(), link: Mutex::default() })
     }
@@ -112,17 +112,26 @@ impl HeldStorage {
     }
 
     async fn call(&self, method: TargetMethod, name: &str, rest: pb::HolderCall) -> RepoResult<pb::HolderAnswer> {
-        let answer = self.exchange(pb::HolderCall { method: method.into(), name: name.to_owned(), ..rest }).await?;
-        if answer.error.is_empty() {
-            return Ok(answer);
-        }
-        let kind = match answer {
-            pb::HolderAnswer { is_missing: true, .. } => RepoErrorKind::NotFound,
-            pb::HolderAnswer { is_full: true, .. } => RepoErrorKind::HolderFull,
-            _ => RepoErrorKind::Refused,
-        };
-        Err(RepoError::new(kind, format!("{:.600}", answer.error)))
+        checked(self.exchange(pb::HolderCall { method: method.into(), name: name.to_owned(), ..rest }).await?)
     }
+
+    /// Returns the answer of a standby, or its error. The outer error means that it was not reached.
+    pub(in crate::backups) async fn call_standby(&self, data: Bytes) -> RepoResult<RepoResult<Bytes>> {
+        let answer = self.exchange(pb::HolderCall { data, ..Default::default() }).await?;
+        Ok(checked(answer).map(|answer| answer.data))
+    }
+}
+
+fn checked(answer: pb::HolderAnswer) -> RepoResult<pb::HolderAnswer> {
+    if answer.error.is_empty() {
+        return Ok(answer);
+    }
+    let kind = match answer {
+        pb::HolderAnswer { is_missing: true, .. } => RepoErrorKind::NotFound,
+        pb::HolderAnswer { is_full: true, .. } => RepoErrorKind::HolderFull,
+        _ => RepoErrorKind::Refused,
+    };
+    Err(RepoError::new(kind, format!("{:.600}", answer.error)))
 }
 
 #[tonic::async_trait]

@@ -3,6 +3,7 @@
 //! - **Owns** the folder `DATA/backups`, which has the layout of a folder target. A holder gets no key.
 //! - **Connections.** As for images, the client listens until the holder has connected. So no port stays
 //!   open, and the leader permits each connection, for one repository and a limited time.
+//!   The calls to a standby take the same way.
 //! - **Invariants.** A holder leaves a part of its disk free. It deletes snapshots only when the next
 //!   holder lists all their objects.
 //! - **Crash and leader change.** The client repeats its call on a new connection. Objects are atomic.
@@ -29,6 +30,10 @@ use tokio::sync::{Mutex, RwLock, Semaphore, watch};
 use tonic::Status;
 use tonic::transport::Channel;
 
+pub(super) use self::client::HeldStorage;
+pub(super) use self::server::measure_disk;
+use super::HeldStandbys;
+
 /// The folder of the repositories in the data directory.
 const HELD_DIR: &str = "backups";
 
@@ -52,10 +57,16 @@ pub(crate) struct Holder {
     /// Keeps calls away from a repository that is being deleted.
     removal: RwLock<()>,
     links: Semaphore,
+    pub(super) standbys: Arc<HeldStandbys>,
 }
 
 impl Holder {
-    pub(crate) fn new(data_dir: &Path, view: watch::Receiver<AgentView>, sessions: Sessions) -> Arc<Self> {
+    pub(crate) fn new(
+        data_dir: &Path,
+        view: watch::Receiver<AgentView>,
+        sessions: Sessions,
+        standbys: HeldStandbys,
+    ) -> Arc<Self> {
         Arc::new(Self {
             dir: data_dir.join(HELD_DIR),
             view,
@@ -63,6 +74,7 @@ impl Holder {
             port: Mutex::default(),
             removal: RwLock::default(),
             links: Semaphore::new(server::LINKS_MAX),
+            standbys: Arc::new(standbys),
         })
     }
 

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -21,14 +22,10 @@ use crate::backups::{RepoResult, blocking, refused};
 /// Maximum number of open connections. Further orders wait.
 pub(super) const LINKS_MAX: usize = 32;
 
-/// Backups leave this share of the disk to the applications, up to a size.
-const RESERVE_PERCENT: u64 = 15;
-const RESERVE_BYTES_MAX: u64 = 20 << 30;
-
 /// Returns how much of a disk must stay free. A prune needs its small files to make room, and the
 /// snapshots of a former holder must leave room for new ones.
-fn reserve_bytes(disk_bytes: u64, right: HolderRight, name: &str) -> u64 {
-    let reserve = (disk_bytes / 100 * RESERVE_PERCENT).min(RESERVE_BYTES_MAX);
+fn reserve_bytes(total_bytes: u64, right: HolderRight, name: &str) -> u64 {
+    let reserve = pb::DiskSpace { total_bytes, available_bytes: 0 }.backup_reserve_bytes();
     match right {
         HolderRight::Add => reserve + reserve / 2,
         _ if name.contains("/data/") => reserve,
@@ -46,12 +43,20 @@ fn is_allowed(order: &pb::HolderOrder, call: &pb::HolderCall) -> bool {
     is_object_name(&call.name) && is_inside && has_right
 }
 
+pub(in crate::backups) fn measure_disk(dir: &Path) -> RepoResult<pb::DiskSpace> {
+    let disk = statvfs(dir).map_err(|error| refused(format!("failed to measure its disk: {error}")))?;
+    let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+    Ok(pb::DiskSpace { total_bytes: bytes(disk.blocks()), available_bytes: bytes(disk.blocks_available()) })
+}
+
 impl Holder {
     /// Begins to serve a client. It gives up after a few seconds, so an order waits no longer for its turn.
     pub(crate) fn take(self: &Arc<Self>, order: pb::HolderOrder) {
         let holder = Arc::clone(self);
         tokio::spawn(async move {
-            if let Ok(_turn) = timeout(CONNECT_TIME_MAX, holder.links.acquire()).await {
+            // The connection of a standby is always open, so it must not take a turn from the snapshots.
+            let count = u32::from(order.right() != HolderRight::Standby);
+            if let Ok(_turn) = timeout(CONNECT_TIME_MAX, holder.links.acquire_many(count)).await {
                 let error = Arc::clone(&holder).serve(order).await.err();
                 tracing::debug!(?error, "the connection for a backup has ended");
             }
@@ -84,6 +89,9 @@ impl Holder {
     }
 
     async fn execute(&self, order: &pb::HolderOrder, call: pb::HolderCall) -> RepoResult<pb::HolderAnswer> {
+        if order.right() == HolderRight::Standby {
+            return Ok(pb::HolderAnswer { data: self.standbys.answer(order, call.data).await?, ..Default::default() });
+        }
         if !is_allowed(order, &call) {
             return Err(refused("the leader has not allowed this request"));
         }
@@ -114,11 +122,7 @@ impl Holder {
 
     async fn disk(&self) -> RepoResult<pb::DiskSpace> {
         let dir = self.dir.clone();
-        let disk =
-            blocking(move || statvfs(&dir).map_err(|error| refused(format!("failed to measure its disk: {error}"))))
-                .await?;
-        let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-        Ok(pb::DiskSpace { total_bytes: bytes(disk.blocks()), available_bytes: bytes(disk.blocks_available()) })
+        blocking(move || measure_disk(&dir)).await
     }
 
     async fn check_room(&self, right: HolderRight, call: &pb::HolderCall) -> RepoResult<()> {

@@ -12,7 +12,7 @@ use skep_proto::model::{Availability, Moment, Node, NodeId, NodeState, Service};
 use skep_proto::pb::backup_record::Record;
 use skep_proto::pb::{self, BackupFailure, HolderRight, TrimRule};
 
-use super::{may_use, retry};
+use super::{may_use, retry, standbys};
 use skep_manager_state::feature;
 use skep_manager_state::store::{Change, State};
 use skep_manager_swarm::requests::FreeDisks;
@@ -38,7 +38,11 @@ const FORMER_MAX: usize = 16;
 fn can_hold(node: &Node, data_node: NodeId, current: &[u8]) -> bool {
     // The holder needs a moment to connect to a new leader.
     let is_up = node.has_contact() || (node.id.to_bytes() == current && node.status.state != NodeState::Down);
-    node.id != data_node && is_up && node.spec.labels.get(HOLDER_LABEL).is_none_or(|value| value != "false")
+    node.id != data_node && is_up && keeps_backups(node)
+}
+
+pub(super) fn keeps_backups(node: &Node) -> bool {
+    node.spec.labels.get(HOLDER_LABEL).is_none_or(|value| value != "false")
 }
 
 /// A node that only reboots keeps its snapshots.
@@ -260,6 +264,9 @@ pub fn state_lacks_holder(state: &State, copy: &pb::StateCopy, now: Moment) -> b
 
 /// Returns what `client` may do with a repository on `holder`.
 pub(super) fn right(state: &State, client: NodeId, holder: NodeId, path: &str) -> Option<HolderRight> {
+    if standbys::may_feed(state, client, holder, path) {
+        return Some(HolderRight::Standby);
+    }
     let target = state.backup_targets().find(|it| it.is_nodes())?;
     let is_manager = state.node(client)?.manager.is_some() && path.starts_with(&format!("{}/", target.prefix));
     let has_job = state.backup_jobs_on(client).any(|job| uses(job, target, holder, path));

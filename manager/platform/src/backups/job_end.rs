@@ -66,7 +66,9 @@ impl JobEnd {
         if job.epoch != state.epoch_of_claims() {
             return Some(Self::ManagersRestored);
         }
-        let Some(own) = state.node(job.node_id()) else { return Some(Self::NodeGone { node }) };
+        let Some(own) = state.node(job.node_id()).filter(|it| !it.has_left()) else {
+            return Some(Self::NodeGone { node });
+        };
         // From its installation on, a restore only goes forward, and so outwaits an outage of its node.
         if Handover::Restore(job).is_committed() {
             let has_lost_copy = job.phase() == Phase::Binding && is_silent;

@@ -17,6 +17,7 @@
 //! - **A lost node.** `recovery.rs` plans the restores of all its data. A copy that its services give up while
 //!   its node is down gets a record of its own, and a snapshot if the node returns (`lost_copies.rs`).
 //!   `unattended.rs` decides whether the leader may begin a recovery without a user, and `recovery_watch.rs` when.
+//!   The volumes of such a stack have a copy that is only seconds old (`standbys`).
 //! - **Failures.** `retry.rs` spaces the attempts by their cost. The outage of a node is stored as no failure. Replies
 //!   show it while it lasts, and the snapshot follows when the node returns.
 //! - **Undo.** A removal, a restore in place and an awaited job first get a snapshot (`safety.rs`). The record
@@ -66,6 +67,7 @@ mod safety;
 mod schedule;
 mod service;
 mod sources;
+mod standbys;
 mod step_data;
 mod steps;
 mod targets;
@@ -91,6 +93,8 @@ pub use service::link::BackupAccess;
 pub(crate) use service::link::BackupLink;
 pub use service::link::TargetAccess;
 pub use service::{BackupAgentService, BackupService, HolderService, snapshot_before_removal};
+pub(crate) use standbys::standby_services;
+pub use standbys::{StandbyFacts, StandbyReports, may_feed, plan_standbys, standby_orders};
 pub(crate) use step_data::SNAPSHOT_WAIT_MAX;
 pub(crate) use step_data::StepData;
 pub use steps::{RestoreFacts, advance_jobs, after_report, cancel_restores, plan_restore, start_due_jobs};

@@ -13,7 +13,7 @@ use skep_proto::pb::{self, PaceLimit};
 
 use skep_manager_state::store::State;
 
-/// The intended period for a stack with `recover_after`, in all its targets. Each period is a multiple of it.
+/// The intended period for a volume with `recover_after` that has no standby, in all its targets. Each period is a multiple of it.
 const RECOVERY_PERIOD: Duration = Duration::from_secs(60);
 
 /// The intended period on other nodes.
@@ -52,7 +52,12 @@ fn usual_cost(record: &pb::VolumeBackup) -> Option<pb::SnapshotCost> {
     Some(pb::SnapshotCost { work_ms: median(|it| it.work_ms)?, pause_ms: median(|it| it.pause_ms)? })
 }
 
-/// Returns the period that the leader intends in the most frequent target.
+/// Returns whether a recovery has nothing newer than the snapshots.
+fn is_for_recovery(record: &pb::VolumeBackup, policy: &BackupPolicy) -> bool {
+    policy.is_for_recovery && !record.current_standby().is_some_and(|it| it.is_filled)
+}
+
+/// Returns the period that the leader intends in the most frequent target, if the volume has no standby.
 pub(super) fn intended_period(policy: &BackupPolicy) -> Duration {
     if policy.is_for_recovery { RECOVERY_PERIOD } else { NODES_PERIOD }
 }
@@ -64,7 +69,7 @@ pub(super) fn of(record: &pb::VolumeBackup, policy: &BackupPolicy) -> pb::Snapsh
     }
     let usual_cost = usual_cost(record);
     let cost = usual_cost.unwrap_or_default();
-    let mut period_ms = millis(intended_period(policy));
+    let mut period_ms = millis(if is_for_recovery(record, policy) { RECOVERY_PERIOD } else { NODES_PERIOD });
     let mut limit = PaceLimit::None;
     for (needed_ms, cause) in [
         (cost.work_ms.saturating_mul(WORK_FACTOR), PaceLimit::Work),
@@ -79,26 +84,26 @@ pub(super) fn of(record: &pb::VolumeBackup, policy: &BackupPolicy) -> pb::Snapsh
         period_ms: period_ms.min(millis(PERIOD_MAX)).next_multiple_of(millis(RECOVERY_PERIOD)),
         limit: limit.into(),
         usual_cost,
-        is_for_recovery: policy.is_for_recovery,
+        is_for_recovery: is_for_recovery(record, policy),
     }
 }
 
 /// Returns whether a target gets snapshots between those of the schedule.
-fn is_paced(target: &pb::BackupTarget, policy: &BackupPolicy) -> bool {
-    policy.schedule.is_none() && (policy.is_for_recovery || target.is_nodes())
+fn is_paced(record: &pb::VolumeBackup, target: &pb::BackupTarget, policy: &BackupPolicy) -> bool {
+    policy.schedule.is_none() && (is_for_recovery(record, policy) || target.is_nodes())
 }
 
 /// Returns whether the pace asks for the next snapshot in a target. After a failure, `retry.rs` decides.
 pub(super) fn is_due(record: &pb::VolumeBackup, target: &pb::BackupTarget, policy: &BackupPolicy, now: Moment) -> bool {
     let Some(status) = record.status(&target.name) else { return false };
     let has_period_passed = now.since(Moment(status.saved_at)) >= of(record, policy).period();
-    is_paced(target, policy) && !status.has_failures() && has_period_passed
+    is_paced(record, target, policy) && !status.has_failures() && has_period_passed
 }
 
 /// Returns the pace that a volume has in its present targets, or `None` if none of them takes snapshots.
 pub(super) fn shown(state: &State, record: &pb::VolumeBackup, policy: &BackupPolicy) -> Option<pb::SnapshotPace> {
     let is_used = |it: &&pb::BackupTarget| it.is_active() && record.status(&it.name).is_some_and(|it| it.is_wanted());
-    let has_paced_target = state.backup_targets().filter(is_used).map(|it| is_paced(it, policy)).max()?;
+    let has_paced_target = state.backup_targets().filter(is_used).map(|it| is_paced(record, it, policy)).max()?;
     let hourly = pb::SnapshotPace { period_ms: millis(PERIOD_MAX), ..Default::default() };
     Some(if has_paced_target || policy.schedule.is_some() { of(record, policy) } else { hourly })
 }

@@ -219,13 +219,18 @@ fn add_lost_copies(
 ) {
     let saved_at = volume.repositories.first().map_or(0, |it| it.saved_at);
     for old in rebound(state, job.node_id(), volume).into_iter().filter(|it| it.node != job.node_id()) {
-        let Some((id, copy)) = lost_copies::loss(state, old, saved_at, Moment(job.started_at)) else { continue };
+        let Some((id, mut copy)) = lost_copies::loss(state, old, saved_at, Moment(job.started_at)) else { continue };
+        // The node may be back by now.
+        copy.lost_at = job.recovery.as_ref().map_or(copy.lost_at, |cause| cause.lost_at);
         if id.get() == volume.data_id {
             continue;
         }
+        // A standby that the restore has passed over may have the last writes.
+        let passed = state.backup_of_data(id).and_then(|it| it.current_standby()).filter(|_| volume.standby.is_empty());
         match records.iter_mut().find(|it| it.data_id == id.get()) {
             Some(record) => record.lost_copy = Some(copy),
-            None => records.push(lost_copies::new_record(state, old, id, copy)),
+            None => records
+                .push(pb::VolumeBackup { standby: passed.cloned(), ..lost_copies::new_record(state, old, id, copy) }),
         }
     }
 }

@@ -11,11 +11,13 @@ use skep_proto::model::data::source_text;
 use skep_proto::model::{Moment, Node, NodeId, NodeState, Seed, Service, ServiceId, Slot, Task, TaskState, TaskStatus};
 use skep_proto::pb;
 
-use super::SnapshotError;
 use super::coverage::covered;
 use super::losses::is_empty;
 use super::rebind::{data_id, is_dispensable, left_behind, rebound};
 use super::restore::RestoreDraft;
+use super::standbys::StandbyOffer;
+use super::{SnapshotError, StandbyReports};
+use skep_manager_state::feature;
 use skep_manager_state::store::{Change, DataClaim, ObservedStatus, State};
 use skep_manager_swarm::data::explain::{old_copy_cure, old_copy_node};
 use skep_manager_swarm::data::rebind::rebind;
@@ -115,7 +117,14 @@ impl LostNode {
             Some(node) => node.status.since,
             None => self.claims(state).first().map(|claim| claim.lost_at).unwrap_or_default(),
         };
+        let stop = |claim: &DataClaim| {
+            let task = &state.claimant(claim)?.spec.task;
+            Some(lost_at + task.on_disconnect.stops_after()? + task.container.stop_grace)
+        };
+        let stops: Option<Vec<Moment>> = self.claims(state).into_iter().map(stop).collect();
+        let stopped_at = stops.into_iter().flatten().max().filter(|_| state.feature_level() >= feature::NEWEST);
         pb::RecoveryCause {
+            stopped_at: stopped_at.unwrap_or_default().0,
             node_id: node.map(|it| it.id.to_string()).unwrap_or_default(),
             node_name: self.name.clone(),
             lost_at: lost_at.0,
@@ -160,7 +169,8 @@ impl LostNode {
         let read = covered(state).into_values().filter(|it| it.claims.is_empty() && self.ids.contains(&it.claim.node));
         let read = read.filter(|it| self.stack.as_ref().is_none_or(|stack| it.claim.stack == *stack));
         let records = written.chain(read.map(|it| it.id)).filter_map(|id| state.backup_of_data(id));
-        let names: BTreeSet<&String> = records.filter(|it| it.has_snapshot()).map(|it| &it.name).collect();
+        let names: BTreeSet<&String> =
+            records.filter(|it| it.has_snapshot() || it.current_standby().is_some()).map(|it| &it.name).collect();
         names.into_iter().cloned().collect()
     }
 }
@@ -171,6 +181,7 @@ pub(super) struct RecoveryDraft<'a> {
     pub(super) node: &'a LostNode,
     pub(super) found: &'a pb::VolumeSnapshots,
     pub(super) disks: &'a FreeDisks,
+    pub(super) standbys: &'a StandbyReports,
     pub(super) now: Moment,
 }
 
@@ -220,7 +231,10 @@ impl RecoveryDraft<'_> {
     fn add_restores(&self, jobs: &mut Vec<pb::BackupJob>, seed: &mut Seed) -> PlanFailures {
         let state = self.state;
         let mut failures = PlanFailures::new();
-        for record in self.node.records(state).iter().filter_map(|name| state.volume_backup(name)) {
+        let mut records = Vec::from_iter(self.node.records(state).iter().filter_map(|name| state.volume_backup(name)));
+        // The restore of a snapshot would take the other volumes of its tasks along.
+        records.sort_by_key(|record| self.standbys.offer(state, record).saved_at().is_none());
+        for record in records {
             let is_planned = jobs.iter().any(|job| job.uses_backup(&record.name));
             let is_of_cluster_member = state.claims().on_source(&record.source).any(|it| state.is_member(it));
             if is_planned || is_of_cluster_member {
@@ -238,14 +252,30 @@ impl RecoveryDraft<'_> {
         &self,
         record: &pb::VolumeBackup,
         planned: &[pb::BackupJob],
-        seed: Seed,
+        mut seed: Seed,
     ) -> Result<pb::BackupJob, String> {
         let snapshot = Some(pb::SnapshotSelector { volume: record.volume.clone(), ..Default::default() });
         let request = &pb::RestoreSnapshotRequest { snapshot, ..Default::default() };
         let Self { state, found, disks, now, .. } = *self;
         let draft = RestoreDraft { state, request, found, now, disks, planned };
-        let mut job =
-            draft.plan(std::slice::from_ref(&record.name), seed).map_err(|error| format!("cannot {error}"))?;
+        if let Some(job) = draft.open_promotion(record) {
+            return Ok(job.clone());
+        }
+        let mut job = match self.promotion(&draft, record, Seed::new(seed.draw())) {
+            Ok(Some(job)) => job,
+            Err(obstacle) if self.node.is_unattended() => return Err(obstacle),
+            unused => {
+                let planned = draft.plan(std::slice::from_ref(&record.name), seed);
+                let mut job =
+                    planned.map_err(|error| unused.clone().err().unwrap_or_else(|| format!("cannot {error}")))?;
+                let kept = |id| {
+                    format!("its files stay there in volumes/.standbys/{id} until the lost node returns or is removed")
+                };
+                let notice = unused.err().zip(record.current_standby());
+                job.notices.extend(notice.map(|(obstacle, standby)| format!("{obstacle}; {}", kept(&standby.id))));
+                job
+            }
+        };
         if is_new(&job) {
             draft.check_fit(&job)?;
             // The restore ends if one of them returns before the users stop.
@@ -253,6 +283,30 @@ impl RecoveryDraft<'_> {
             job.volumes.iter_mut().for_each(|it| it.former_nodes.clone_from(&lost));
         }
         Ok(job)
+    }
+
+    /// Returns the restore from the standby of a record, or `None` if no standby is newer than its snapshots.
+    fn promotion(
+        &self,
+        draft: &RestoreDraft<'_>,
+        record: &pb::VolumeBackup,
+        seed: Seed,
+    ) -> Result<Option<pb::BackupJob>, String> {
+        let (standby, obstacle) = match self.standbys.offer(self.state, record) {
+            StandbyOffer::Down(standby) => (standby, "that node is down".to_owned()),
+            StandbyOffer::Unknown(standby) => (standby, "that node has not reported on it".to_owned()),
+            StandbyOffer::Whole(whole) if whole.is_newest(self.state, self.found) && !draft.has_rival(record) => {
+                match draft.promotion(whole, seed).and_then(|job| draft.check_fit(&job).map(|()| job)) {
+                    Ok(job) => return Ok(Some(job)),
+                    Err(obstacle) => (whole.standby, obstacle),
+                }
+            }
+            StandbyOffer::Nothing | StandbyOffer::Whole(_) => return Ok(None),
+        };
+        Err(format!(
+            "the standby of {} on node {} may have newer writes, but {obstacle}",
+            record.volume, standby.node_name
+        ))
     }
 
     /// Adds the slots that get no restore to the plan. Each starts empty, or is a gap.

@@ -26,7 +26,7 @@ struct NoteTexts {
 
 fn note(stack: &str, node: &str, stage: Stage, NoteTexts { text, advice }: NoteTexts) -> pb::RecoveryNote {
     let (stack, node_name) = (stack.to_owned(), node.to_owned());
-    pb::RecoveryNote { stack, node_name, stage: stage.into(), services: Vec::new(), text, advice }
+    pb::RecoveryNote { stack, node_name, stage: stage.into(), text, advice, ..Default::default() }
 }
 
 /// Returns the note on a stack that no job restores. `failure` is that of the leader's last attempt.
@@ -50,6 +50,14 @@ pub(super) fn of_waiting(
     };
     let (stage, texts) = match (decision, failure) {
         (Decision::Running | Decision::Held(Hold::Withdrawn), _) => return None,
+        (Decision::Held(Hold::Paused), _) => {
+            let text = format!("node {node} is down, and its data waits for it while the node is not active");
+            let advice = format!(
+                "start the node before you make it `active`, or give up {} with `skep node recover {node}`",
+                lost_writes(state, lost)
+            );
+            (Stage::Held, NoteTexts { text, advice })
+        }
         (Decision::Held(hold), _) => held(&hold.to_string(), ""),
         (_, Some(reason)) => held(reason, "wait for the next attempt, "),
         (Decision::DueAt(at), _) if *at > now => {
@@ -59,7 +67,16 @@ pub(super) fn of_waiting(
     };
     let services = lost.claims.iter().filter_map(|it| Some(state.claimant(it)?.spec.name.to_string()));
     let services = BTreeSet::from_iter(services).into_iter().collect();
-    Some(pb::RecoveryNote { services, ..note(lost.name, node, stage, texts) })
+    let is_paused = *decision == Decision::Held(Hold::Paused);
+    let loss = if is_paused { lost_writes(state, lost) } else { String::new() };
+    Some(pb::RecoveryNote { services, is_paused, loss, ..note(lost.name, node, stage, texts) })
+}
+
+/// Names the writes that a recovery would give up.
+fn lost_writes(state: &State, lost: &LostStack<'_>) -> String {
+    let part = |(volume, time): (&str, Moment)| format!("to {volume} after {}", utc_time(time.0));
+    let parts = Vec::from_iter(lost.newest_copies(state).into_iter().map(part));
+    if parts.is_empty() { "the newest writes".to_owned() } else { format!("the writes {}", parts.join(" and ")) }
 }
 
 /// The data of one stack in one outage of a node.
@@ -106,14 +123,12 @@ fn of_outage(
         let advice = format!("start the node, or remove the cause and run `skep node recover {node}`");
         let text = format!("the recovery of {} has failed: {}", Handover::Restore(failed).subject(), failed.error);
         (Stage::Held, NoteTexts { text, advice })
-    } else if jobs.iter().any(|job| job.attempt().is_some()) {
-        (Stage::Done, loss(&jobs, lost_at))
     } else {
-        // A user who has run the command has read this already.
-        return None;
+        (Stage::Done, loss(&jobs, lost_at))
     };
     let services = jobs.iter().flat_map(|job| job.services.clone()).collect();
-    Some(pb::RecoveryNote { services, ..note(stack, node, stage, texts) })
+    let is_by_user = jobs.iter().all(|job| job.attempt().is_none());
+    Some(pb::RecoveryNote { services, is_by_user, ..note(stack, node, stage, texts) })
 }
 
 /// Returns what a plan of the leader gives up.
@@ -148,15 +163,26 @@ fn progress(jobs: &[&pb::BackupJob], done_bytes: impl Fn(&str) -> u64) -> NoteTe
 fn loss(jobs: &[&pb::BackupJob], lost_at: u64) -> NoteTexts {
     let part = |(job, volume): (&pb::BackupJob, &pb::BackupJobVolume)| {
         let pb::JobRepository { snapshot, saved_at, .. } = volume.repositories.first()?;
-        let (id, from, to) = (short_id(snapshot), utc_time(*saved_at), utc_time(lost_at.max(*saved_at)));
+        let copy = if volume.standby.is_empty() {
+            format!("snapshot {}", short_id(snapshot))
+        } else {
+            "its standby".to_owned()
+        };
+        let (from, to) = (utc_time(*saved_at), utc_time(lost_at.max(*saved_at)));
         Some(format!(
-            "volume {} went to {} with snapshot {id}, without the writes from {from} to {to}",
+            "volume {} went to {} with {copy}, without the writes from {from} to {to}",
             volume.volume, job.node_name
         ))
     };
     let volumes = jobs.iter().flat_map(|job| job.volumes.iter().map(move |it| (*job, it)));
     let advice = "the lost machine keeps its copy, with any later writes; this note ends after an hour".to_owned();
-    NoteTexts { text: Vec::from_iter(volumes.filter_map(part)).join("; "), advice }
+    let mut text = Vec::from_iter(volumes.filter_map(part)).join("; ");
+    text += &match jobs.iter().filter_map(|job| job.recovery.as_ref()).map(|cause| cause.stopped_at).max() {
+        None => String::new(),
+        Some(0) => " (or later, if the machine was only cut off)".to_owned(),
+        Some(time) => format!(" (or to {}, if the machine was only cut off)", utc_time(time)),
+    };
+    NoteTexts { text, advice }
 }
 
 /// Returns a note for each stack with the label, if the loss of a manager would leave no leader.

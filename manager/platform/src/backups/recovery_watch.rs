@@ -7,9 +7,9 @@ use skep_proto::model::{Moment, NodeId, Seed};
 use skep_proto::pb;
 
 use super::recovery::{EmptySlot, LostNode, RecoveryDraft};
-use super::recovery_notes;
 use super::steps::RestoreFacts;
 use super::unattended::{Decision, LostStack, lost_stacks};
+use super::{StandbyReports, recovery_notes};
 use skep_manager_state::store::State;
 
 /// Delay after the leader's first attempt. It doubles up to about an hour.
@@ -35,10 +35,13 @@ impl LostData {
         }
     }
 
-    /// Returns the names of the records whose snapshots the recovery needs.
+    /// Returns the names of the records whose snapshots the recovery needs. A slow target must not delay a standby.
     #[must_use]
-    pub fn records(&self, state: &State) -> Vec<String> {
-        state.node(self.node).map(|node| LostNode::of_stack(node, &self.stack).records(state)).unwrap_or_default()
+    pub fn records(&self, state: &State, standbys: &StandbyReports) -> Vec<String> {
+        let node = state.node(self.node).map(|node| LostNode::of_stack(node, &self.stack));
+        let mut names = node.map(|node| node.records(state)).unwrap_or_default();
+        names.retain(|name| state.volume_backup(name).is_some_and(|it| !standbys.outdates_snapshots(state, it)));
+        names
     }
 }
 
@@ -81,10 +84,11 @@ impl RecoveryWatch {
     pub fn review(
         &mut self,
         state: &State,
+        standbys: &StandbyReports,
         done_bytes: impl Fn(&str) -> u64,
         now: Moment,
     ) -> (Vec<pb::RecoveryNote>, Vec<LostData>) {
-        let all = lost_stacks(state);
+        let all = lost_stacks(state, standbys);
         self.attempts.retain(|known, _| all.iter().any(|lost| LostData::of(lost) == *known));
         self.emptied.retain(|(at, _)| now < *at + recovery_notes::SHOWN);
         let mut notes = recovery_notes::of_jobs(state, done_bytes, now);
@@ -116,14 +120,16 @@ impl RecoveryWatch {
         seed: Seed,
     ) -> Result<Option<RecoveryStep>, String> {
         let now = facts.now;
-        let Some(lost) = lost_stacks(state).into_iter().find(|lost| LostData::of(lost) == *data) else {
+        let Some(lost) = lost_stacks(state, &facts.standbys).into_iter().find(|lost| LostData::of(lost) == *data)
+        else {
             return Ok(None);
         };
         if lost.decide(state, self.leading_since, now) != Decision::Due {
             return Ok(None);
         }
         let node = &LostNode::of_stack(lost.node, lost.name);
-        let plan = RecoveryDraft { state, node, found: &facts.found, disks: &facts.disks, now }.plan(seed);
+        let RestoreFacts { found, disks, standbys, .. } = facts;
+        let plan = RecoveryDraft { state, node, found, disks, standbys, now }.plan(seed);
         if let Some(hold) = lost.refusal(state, &plan, &facts.found) {
             return Err(hold.to_string());
         }

@@ -209,15 +209,19 @@ impl RestoreDraft<'_> {
     }
 
     fn job_on(&self, node: &Node, first: &pb::VolumeSnapshot, seed: &mut Seed) -> Result<pb::BackupJob, String> {
-        let state = self.state;
-        let host = &node.description.hostname;
-        let mut job = new_job(state, BackupJobKind::Restore, node.id, self.now, seed);
+        let mut job = new_job(self.state, BackupJobKind::Restore, node.id, self.now, seed);
         if self.is_in_place() {
             self.add_moment(&mut job, first)?;
             self.add_lost_data(&mut job)?;
         } else {
             self.add(&mut job, first)?;
         }
+        self.with_users(job, node)
+    }
+
+    /// Adds the services that follow a job to its node, if they can run there.
+    pub(super) fn with_users(&self, mut job: pb::BackupJob, node: &Node) -> Result<pb::BackupJob, String> {
+        let (state, host) = (self.state, &node.description.hostname);
         if job.volumes.iter().all(|it| it.replaced_ids.is_empty()) {
             return Ok(job);
         }
@@ -255,7 +259,7 @@ impl RestoreDraft<'_> {
     }
 
     /// Adds the other data without which the users cannot start on the node of the job.
-    fn add_lost_data(&self, job: &mut pb::BackupJob) -> Result<(), String> {
+    pub(super) fn add_lost_data(&self, job: &mut pb::BackupJob) -> Result<(), String> {
         let state = self.state;
         let mut seen = BTreeSet::new();
         while let Some(claim) =
@@ -300,13 +304,11 @@ impl RestoreDraft<'_> {
         let uses_others = self.is_of_whole_swarm() || self.request.snapshot.iter().all(|it| it.target.is_empty());
         let places =
             sources::places(self.state, snapshot, self.found, uses_others).or(Err("its target was removed"))?;
-        let mut volume = match self.replaced_record(snapshot)? {
+        let volume = match self.replaced_record(snapshot)? {
+            Some(_) if self.is_in_place() => self.in_place(job, record)?,
             Some(replaced) => self.replacement(job, &replaced)?,
             None => self.new_volume()?,
         };
-        if self.is_in_place() && !record.stack.is_empty() && record.volume.contains(':') {
-            volume.labels.insert(NAMESPACE_LABEL.to_owned(), record.stack.clone());
-        }
         let mut notice = time_notice(&volume.volume, snapshot, self.now);
         if let Some(copy) = record.lost_copy.as_ref().filter(|it| it.lost_at < snapshot.created_at) {
             notice += &format!(", but has the files of a node that was lost at {}", utc_time(copy.lost_at));
@@ -322,6 +324,19 @@ impl RestoreDraft<'_> {
         let repositories = places.into_iter().map(repository).collect();
         job.volumes.push(pb::BackupJobVolume { backup: record.name.clone(), repositories, ..volume });
         Ok(())
+    }
+
+    /// Returns the part of a job that replaces the data of a record, without its source.
+    pub(super) fn in_place(
+        &self,
+        job: &pb::BackupJob,
+        record: &pb::VolumeBackup,
+    ) -> Result<pb::BackupJobVolume, String> {
+        let mut volume = self.replacement(job, record)?;
+        if !record.stack.is_empty() && record.volume.contains(':') {
+            volume.labels.insert(NAMESPACE_LABEL.to_owned(), record.stack.clone());
+        }
+        Ok(volume)
     }
 
     fn new_volume(&self) -> Result<pb::BackupJobVolume, String> {

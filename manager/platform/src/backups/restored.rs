@@ -75,15 +75,21 @@ impl RestoreDraft<'_> {
         }));
         // The restore of a whole swarm runs the steps itself.
         if self.is_in_place() && !self.is_of_whole_swarm() {
-            notices.extend(missed_steps(self.state, &chosen).into_keys().map(|name| {
-                format!(
-                    "the restored data is older than the last run of job {name}; unless you are undoing that run, \
-                     repeat it with `skep service run {name}`"
-                )
-            }));
+            notices.extend(self.step_notices(&chosen));
             notices.extend(self.member_notices(job));
         }
         notices
+    }
+
+    /// Names the jobs that have changed the data after these snapshots.
+    pub(super) fn step_notices(&self, chosen: &[&pb::VolumeSnapshot]) -> Vec<String> {
+        let notice = |name| {
+            format!(
+                "the restored data is older than the last run of job {name}; unless you are undoing that run, repeat it \
+                 with `skep service run {name}`"
+            )
+        };
+        missed_steps(self.state, chosen).into_keys().map(notice).collect()
     }
 
     /// Names the services whose other replicas run on their own, newer data.

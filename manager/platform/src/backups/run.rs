@@ -8,7 +8,7 @@ use skep_proto::pb::BackupJobPhase;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{BackupService, automatic, jobs, schedule, start_due_jobs};
+use super::{BackupService, StandbyFacts, automatic, jobs, plan_standbys, schedule, start_due_jobs};
 use skep_manager_state::store::{ProposeError, Store, Transaction};
 use skep_manager_state::sys;
 use skep_manager_swarm::requests::FreeDisks;
@@ -65,6 +65,13 @@ async fn advance_backups(store: &Store) {
             let began = Instant::now();
             if steps.is_empty() && began >= next_scan {
                 steps = start_due_jobs(&state, at, check_period, sys::seed());
+                link.standbys.lock().sweep(&state);
+                let reports = link.standbys.lock().clone();
+                steps.extend(plan_standbys(
+                    &state,
+                    StandbyFacts::new(&state, &store.leader_state(), &reports, at),
+                    sys::seed(),
+                ));
                 next_scan = began + began.elapsed() * REST_FACTOR;
             }
             steps.into_iter().take(TRANSACTIONS_MAX).map(|changes| Transaction { changes, at }).collect()

@@ -210,14 +210,22 @@ fn lacks_room(status: &pb::RepositoryStatus, now: Moment) -> bool {
 
 /// Returns the time at which a repository has missed two runs.
 pub(super) fn overdue_at(record: &pb::VolumeBackup, status: &pb::RepositoryStatus, policy: &BackupPolicy) -> Moment {
-    overdue_after(Moment(status.saved_at.max(status.wanted_since)), record, policy)
+    let is_paced = pace::of(record, policy).is_for_recovery;
+    two_runs_after(Moment(status.saved_at.max(status.wanted_since)), record, policy, is_paced)
 }
 
-/// Returns the time at which two runs after a snapshot are missed. The pace counts only if a recovery relies on it.
+/// Returns the time from which a copy is too old for a recovery that no user has ordered.
 pub(super) fn overdue_after(saved: Moment, record: &pb::VolumeBackup, policy: &BackupPolicy) -> Moment {
-    let pace = pace::of(record, policy);
-    let missed_at =
-        if pace.is_for_recovery { saved + pace.period() * 2 } else { policy.next_after(policy.next_after(saved)) };
+    two_runs_after(saved, record, policy, policy.is_for_recovery && policy.schedule.is_none())
+}
+
+/// Returns the time at which two runs after a snapshot are missed: of the pace, or else of the schedule.
+fn two_runs_after(saved: Moment, record: &pb::VolumeBackup, policy: &BackupPolicy, is_paced: bool) -> Moment {
+    let missed_at = if is_paced {
+        saved + pace::of(record, policy).period() * 2
+    } else {
+        policy.next_after(policy.next_after(saved))
+    };
     missed_at + OVERDUE_GRACE
 }
 

@@ -7,7 +7,7 @@ use skep_proto::model::{Moment, NodeId, Seed};
 use skep_proto::pb;
 
 use super::restore::RestoreDraft;
-use super::{SnapshotError, choice, damage, jobs, removal, schedule};
+use super::{SnapshotError, StandbyReports, choice, damage, jobs, removal, schedule};
 use skep_manager_state::store::{Change, State};
 use skep_manager_swarm::requests::FreeDisks;
 
@@ -45,6 +45,7 @@ pub struct RestoreFacts {
     /// Their snapshots, and those of their partners.
     pub(super) found: pb::VolumeSnapshots,
     pub(super) disks: FreeDisks,
+    pub(super) standbys: StandbyReports,
     /// The end of the reading.
     pub(super) now: Moment,
 }
@@ -52,8 +53,8 @@ pub struct RestoreFacts {
 impl RestoreFacts {
     /// Returns the facts about the records with these names, if the room on the nodes is unknown.
     #[must_use]
-    pub fn new(names: Vec<String>, found: pb::VolumeSnapshots, now: Moment) -> Self {
-        Self { names, found, disks: FreeDisks::default(), now }
+    pub fn new(names: Vec<String>, found: pb::VolumeSnapshots, standbys: StandbyReports, now: Moment) -> Self {
+        Self { names, found, disks: FreeDisks::default(), standbys, now }
     }
 }
 
@@ -69,5 +70,8 @@ pub fn plan_restore(
 ) -> Result<pb::BackupJob, SnapshotError> {
     choice::narrow(state, &request.snapshot.clone().unwrap_or_default(), &mut facts.found);
     let draft = RestoreDraft { state, request, found: &facts.found, now: facts.now, disks: &facts.disks, planned: &[] };
+    if let Some(job) = draft.in_place_of_snapshot(&facts.names, &facts.standbys, seed)? {
+        return Ok(job);
+    }
     draft.unless_futile(draft.plan(&facts.names, seed)?)
 }

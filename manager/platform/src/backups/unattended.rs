@@ -1,7 +1,8 @@
 //! Decides whether the leader recovers a stack from a lost node by itself. The stack asks for it with a label.
 //!
 //! 1. The old writers have certainly stopped. `swarm/src/dispatcher/fence.rs` proves this, and counts anew under each leader.
-//! 2. No snapshot was overdue when the node went down. [`refusal`] checks this again on those that the targets have.
+//! 2. The newest copy was not overdue when the node went down, and no standby that is out of reach may be newer.
+//!    [`LostStack::refusal`] checks this again on the copies that a plan has found.
 //! 3. All restores of the stack install, or none (`rebind.rs`). None accepts a damaged or doubtful snapshot.
 //! 4. Only a cache, and a volume whose backup is off, start empty.
 //! 5. A person's decision wins: a pause, a drain, a cancelled restore, and a restore of the managers.
@@ -19,12 +20,17 @@ use skep_proto::model::{Availability, DownCause, Moment, Node, NodeState, Servic
 use skep_proto::pb::{self, BackupFailure};
 
 use super::coverage::{covered, is_coverable, policy_at};
-use super::pace;
 use super::rebind::is_dispensable;
 use super::recovery::{LostNode, RecoveryPlan, longest_fence};
 use super::schedule::overdue_after;
+use super::standbys::StandbyOffer;
+use super::{StandbyReports, pace};
+use skep_manager_state::feature;
 use skep_manager_state::store::{DataClaim, State};
 use skep_manager_swarm::data::DataView;
+use skep_manager_swarm::dispatcher::heartbeat::grace;
+use skep_proto::model::moment::millis;
+use skep_proto::model::reboot::RebootMark;
 
 /// With fewer managers, the loss of one leaves no leader to recover anything.
 pub(crate) const MANAGERS_MIN: usize = 3;
@@ -35,6 +41,7 @@ pub(super) struct LostStack<'a> {
     pub(super) name: &'a str,
     pub(super) claims: Vec<&'a DataClaim>,
     after: Duration,
+    standbys: &'a StandbyReports,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,6 +58,11 @@ pub(super) enum Decision {
 pub(super) enum Hold {
     #[error("the node is paused or drained, or has left")]
     Withdrawn,
+    /// Nothing else holds the recovery.
+    #[error("the node is paused or drained")]
+    Paused,
+    #[error("the standby of {0} may have the newest writes, and its node {1} is down too")]
+    StandbyDown(String, String),
     #[error("a user has cancelled its recovery")]
     Cancelled,
     #[error("its recovery has failed: {0}")]
@@ -63,11 +75,11 @@ pub(super) enum Hold {
     Unfenced(String),
     #[error("{0} has no snapshot")]
     Unsaved(String),
-    #[error("the last snapshot of {0} was already {age} old", age = human_duration(*.1).to_lowercase())]
+    #[error("the newest copy of {0} was already {age} old", age = human_duration(*.1).to_lowercase())]
     Stale(String, Duration),
-    #[error("the last snapshot of {0} may have wrong bytes")]
+    #[error("the newest copy of {0} may have wrong bytes")]
     Doubtful(String),
-    #[error("the managers were restored after its last snapshot")]
+    #[error("the managers were restored after its newest copy")]
     Restored,
     /// The text says which service would keep waiting.
     #[error("{0}")]
@@ -75,13 +87,13 @@ pub(super) enum Hold {
 }
 
 /// Returns the stacks with the label whose services wait for a node that is down.
-pub(super) fn lost_stacks(state: &State) -> Vec<LostStack<'_>> {
+pub(super) fn lost_stacks<'a>(state: &'a State, standbys: &'a StandbyReports) -> Vec<LostStack<'a>> {
     let mut all = Vec::new();
     for node in state.nodes().filter(|node| node.status.state == NodeState::Down) {
         for (name, after) in asking_stacks(state, node) {
             let claims = LostNode::of_stack(node, name).claims(state);
             if !claims.is_empty() {
-                all.push(LostStack { node, name, claims, after });
+                all.push(LostStack { node, name, claims, after, standbys });
             }
         }
     }
@@ -162,7 +174,9 @@ impl<'a> LostStack<'a> {
         if let Some(hold) = self.hold(state) {
             return Decision::Held(hold);
         }
-        let silent_since = self.node.status.since.max(leading_since);
+        // The node was silent before it counted as down.
+        let unnoticed = state.cluster().map_or(Duration::ZERO, |cluster| grace(cluster.spec.heartbeat));
+        let silent_since = Moment(self.node.status.since.0.saturating_sub(millis(unnoticed))).max(leading_since);
         match longest_fence(state, self.writers(state).into_iter()) {
             Some(fence) => Decision::DueAt(silent_since + fence.max(self.after)),
             None if now < silent_since + self.after => Decision::DueAt(silent_since + self.after),
@@ -171,10 +185,16 @@ impl<'a> LostStack<'a> {
     }
 
     fn hold(&self, state: &'a State) -> Option<Hold> {
-        let node = self.node;
-        if node.spec.availability != Availability::Active || node.has_left() {
-            return Some(Hold::Withdrawn);
+        let (node, obstacle) = (self.node, self.obstacle(state));
+        if node.spec.availability == Availability::Active && !node.has_left() {
+            return obstacle;
         }
+        let is_only_paused = obstacle.is_none() && !node.has_left() && !RebootMark::is_away(&node.spec);
+        Some(if is_only_paused { Hold::Paused } else { Hold::Withdrawn })
+    }
+
+    fn obstacle(&self, state: &'a State) -> Option<Hold> {
+        let node = self.node;
         if self.jobs(state).any(is_cancelled) {
             return Some(Hold::Cancelled);
         }
@@ -203,16 +223,32 @@ impl<'a> LostStack<'a> {
         Some(Hold::Unfenced(state.service(task.service)?.spec.name.to_string()))
     }
 
-    /// Names data that had no current snapshot when the node was lost.
+    /// Names data that had no current copy when the node was lost.
     fn missing_snapshot(&self, state: &State) -> Option<Hold> {
         let copies = covered(state);
         self.claims.iter().filter(|it| !is_dispensable(state, it)).find_map(|claim| {
             let known = claim.mark.id.and_then(|id| copies.get(&id).zip(state.backup_of_data(id)));
-            match known.and_then(|(copy, record)| Some((copy, record, record.saved_at()?))) {
-                Some((copy, record, at)) => self.staleness(record, Moment(at), &copy.policy),
-                None => Some(Hold::Unsaved(source_text(&claim.source))),
+            let Some((copy, record)) = known else { return Some(Hold::Unsaved(source_text(&claim.source))) };
+            match (self.standbys.offer(state, record), self.newest_copy(state, record)) {
+                (StandbyOffer::Down(it), _) => {
+                    Some(Hold::StandbyDown(source_text(&claim.source), it.node_name.clone()))
+                }
+                // The plan waits for its report.
+                (StandbyOffer::Unknown(_), _) => None,
+                (_, Some(at)) => self.staleness(record, at, &copy.policy),
+                (_, None) => Some(Hold::Unsaved(source_text(&claim.source))),
             }
         })
+    }
+
+    fn newest_copy(&self, state: &State, record: &pb::VolumeBackup) -> Option<Moment> {
+        record.saved_at().max(self.standbys.offer(state, record).saved_at()).map(Moment)
+    }
+
+    /// Returns the volumes that a recovery would bring back, each with the time of its newest copy.
+    pub(super) fn newest_copies(&self, state: &'a State) -> BTreeSet<(&'a str, Moment)> {
+        let records = self.claims.iter().filter_map(|claim| state.backup_of_data(claim.mark.id?));
+        records.filter_map(|record| Some((record.volume.as_str(), self.newest_copy(state, record)?))).collect()
     }
 
     fn staleness(&self, record: &pb::VolumeBackup, saved: Moment, policy: &BackupPolicy) -> Option<Hold> {
@@ -228,17 +264,18 @@ impl<'a> LostStack<'a> {
         }
         let copies = covered(state);
         plan.reply.jobs.iter().flat_map(|job| &job.volumes).find_map(|volume| {
-            let id = &volume.repositories.first()?.snapshot;
-            let snapshot = found.snapshots.iter().find(|it| it.id == *id && it.backup == volume.backup)?;
-            if snapshot.epoch != state.epoch_of_claims() {
+            let (place, record) = (volume.repositories.first()?, state.volume_backup(&volume.backup)?);
+            let snapshot = found.snapshots.iter().find(|it| it.id == place.snapshot && it.backup == volume.backup);
+            let epoch = snapshot.map(|it| it.epoch).or(record.current_standby().map(|it| it.epoch));
+            if epoch.is_some_and(|epoch| epoch != state.epoch_of_claims()) {
                 return Some(Hold::Restored);
             }
-            if state.volume_backup(&snapshot.backup).is_some_and(|record| record.is_doubtful(snapshot.created_at)) {
+            if record.is_doubtful(place.saved_at) {
                 return Some(Hold::Doubtful(source_text(&volume.source)));
             }
             let copy = copies.values().find(|it| volume.replaced_ids.contains(&it.id.get()));
             let policy = copy.map(|it| it.policy.clone()).unwrap_or_default();
-            self.staleness(state.volume_backup(&volume.backup)?, Moment(snapshot.created_at), &policy)
+            self.staleness(record, Moment(place.saved_at), &policy)
         })
     }
 }
@@ -248,6 +285,8 @@ impl<'a> LostStack<'a> {
 pub(crate) enum RecoveryOutlook {
     /// The data with this name gets no snapshots.
     Unsaved(String),
+    /// Its data gets a standby.
+    Standby,
     /// A user has written the schedule of its data.
     Scheduled,
     /// Its data gets snapshots at this pace.
@@ -264,6 +303,10 @@ impl RecoveryOutlook {
         }
         if !spec.task.is_single_writer() {
             return None;
+        }
+        let allows_pauses = written.iter().all(|(_, path)| policy_at(spec, path).mode == CaptureMode::Pause);
+        if allows_pauses && state.feature_level() >= feature::NEWEST {
+            return Some(Self::Standby);
         }
         if written.iter().any(|(_, path)| policy_at(spec, path).schedule.is_some()) {
             return Some(Self::Scheduled);
@@ -283,6 +326,7 @@ impl RecoveryOutlook {
                 "the stack still waits for a person, because {data} gets no snapshots; add `:ro` or \
                  `x-skep: {{backup: false}}` to its mount, or use a named volume"
             ),
+            Self::Standby => "it stops, and restarts on its standby, without about 10 seconds of writes".to_owned(),
             Self::Scheduled => format!("{restart} the writes since then"),
             Self::Paced(pace) if pace.cause().is_some() => format!("{restart} MORE than a minute of writes"),
             Self::Paced(_) => format!("{restart} about a minute of writes"),

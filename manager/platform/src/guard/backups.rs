@@ -78,6 +78,7 @@ impl Scope<'_> {
 
 pub(super) fn volume_backups(scope: &Scope<'_>, reply: &mut pb::VolumeBackups) -> Decision {
     scope.censor(reply.volumes.iter_mut().flat_map(|it| &mut it.repositories).map(|it| &mut it.error));
-    scope.censor(reply.recoveries.iter_mut().flat_map(|it| [&mut it.text, &mut it.advice]));
+    scope.censor(reply.recoveries.iter_mut().flat_map(|it| [&mut it.text, &mut it.advice, &mut it.loss]));
+    scope.censor(reply.volumes.iter_mut().flat_map(|it| &mut it.standby).map(|it| &mut it.cause));
     Ok(Passage::Edited)
 }

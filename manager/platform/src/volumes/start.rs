@@ -228,9 +228,14 @@ impl<'a> VolumeGroup<'a> {
         let ids = self.volumes.iter().filter_map(|name| mark_on(self.source, name)?.id);
         let records = Vec::from_iter(ids.filter_map(|id| self.state.backup_of_data(id)));
         let holds = |id| records.iter().any(|record| is_holder(record, id));
+        // That node needs only the last changes.
+        let has_standby = |id: NodeId| {
+            records.iter().filter_map(|it| it.current_standby()).any(|it| it.is_filled && it.node == id.to_bytes())
+        };
         others.sort_by_cached_key(|node| {
             (
                 !node.accepts_tasks(),
+                !has_standby(node.id),
                 shortage(node.id),
                 holds(node.id),
                 arrivals(node.id),

@@ -21,6 +21,8 @@ pub(super) struct BackupTable {
     jobs: BTreeMap<String, Arc<pb::BackupJob>>,
     /// The id of the data and the name of each record in `volumes`.
     by_data: BTreeSet<(u64, String)>,
+    /// Both ends of each standby, with the name of each of its records.
+    by_standby_end: BTreeSet<(NodeId, String)>,
     /// The node and the id of each active job.
     by_node: BTreeSet<(NodeId, String)>,
     /// The restores whose users must wait.
@@ -31,6 +33,11 @@ pub(super) struct BackupTable {
 fn swap<T: Clone>(map: &mut BTreeMap<String, Arc<T>>, key: &str, value: &T, is_removed: bool) -> Option<T> {
     let before = if is_removed { map.remove(key) } else { map.insert(key.to_owned(), Arc::new(value.clone())) };
     before.map(Arc::unwrap_or_clone)
+}
+
+/// Returns the node of a volume and that of its standby, if it has one.
+fn standby_ends(volume: &pb::VolumeBackup) -> impl Iterator<Item = NodeId> {
+    volume.standby.iter().flat_map(|it| [&volume.node, &it.node]).filter_map(|id| NodeId::from_bytes(id).ok())
 }
 
 impl BackupTable {
@@ -50,9 +57,13 @@ impl BackupTable {
         let before = swap(&mut self.volumes, &volume.name, volume, is_removed);
         if let Some(before) = &before {
             self.by_data.remove(&(before.data_id, before.name.clone()));
+            for node in standby_ends(before) {
+                self.by_standby_end.remove(&(node, before.name.clone()));
+            }
         }
         if !is_removed {
             self.by_data.insert((volume.data_id, volume.name.clone()));
+            self.by_standby_end.extend(standby_ends(volume).map(|node| (node, volume.name.clone())));
         }
         before
     }
@@ -111,6 +122,10 @@ impl ApplyContext<'_> {
             self.effects.changed.assignments.insert(job.node_id());
             self.freed |= job.kind() == BackupJobKind::Restore || job.cause() == pb::SnapshotCause::Job;
         }
+        if let Some(Record::Volume(volume)) = &change.record {
+            let stored = self.state.volume_backup(&volume.name);
+            self.effects.changed.assignments.extend(stored.into_iter().chain([volume]).flat_map(standby_ends));
+        }
         self.write_backup_record(change);
         Ok(())
     }
@@ -144,6 +159,12 @@ impl State {
     pub fn backup_of_data(&self, id: DataId) -> Option<&pb::VolumeBackup> {
         let (found, name) = self.backups.by_data.range((id.get(), String::new())..).next()?;
         self.volume_backup(name).filter(|_| *found == id.get())
+    }
+
+    /// Returns the records with a standby of which a node is one end.
+    pub fn standbys_of(&self, node: NodeId) -> impl Iterator<Item = (&pb::VolumeBackup, &pb::Standby)> {
+        let names = self.backups.by_standby_end.range((node, String::new())..).take_while(move |(end, _)| *end == node);
+        names.filter_map(|(_, name)| self.volume_backup(name)).filter_map(|it| Some((it, it.standby.as_ref()?)))
     }
 
     /// Returns all backup jobs, including those that have ended recently.

@@ -21,7 +21,10 @@ use crate::backups::coverage::{covered, is_left_over, uncovered_records, uncover
 use crate::backups::jobs::{job_repository, new_job, put, with_state_copies};
 use crate::backups::removal::removal_jobs;
 use crate::backups::steps::{RestoreFacts, cancel_restores, plan_restore};
-use crate::backups::{SnapshotError, automatic, holders, lost_copies, pace, retry, safety, schedule, sources, targets};
+use crate::backups::{
+    SnapshotError, StandbyFacts, automatic, holders, lost_copies, pace, retry, safety, schedule, sources, standbys,
+    targets,
+};
 use crate::guard::UserCall;
 use skep_manager_state::store::{CallStore, Exemption, Store};
 use skep_manager_state::sys;
@@ -59,7 +62,7 @@ pub(super) async fn start(store: &Store, jobs: Vec<pb::BackupJob>) -> RpcResult<
         Ok(jobs.iter().filter(|job| job.version == 0).cloned().flat_map(put).collect())
     })
     .await?;
-    Ok(Response::new(pb::BackupJobs { jobs: jobs.into_iter().map(shown).collect() }))
+    Ok(Response::new(pb::BackupJobs { jobs: jobs.into_iter().map(shown).collect(), standbys: Vec::new() }))
 }
 
 impl BackupService {
@@ -287,8 +290,12 @@ impl Backups for BackupService {
         let mut volumes: Vec<_> = state.volume_backups().filter(|it| is_visible(call.stacks(), it)).cloned().collect();
         volumes.retain(|it| !lost_copies::is_unsaved(it) || lost_copies::holder(&state, it).is_some());
         let copies = if volumes.is_empty() { Default::default() } else { covered(&state) };
+        let reports = self.standbys();
+        let facts = StandbyFacts::new(&state, &self.store.leader_state(), &reports, sys::now());
+        let mut standbys = standbys::shown(&state, &copies, &facts);
         for record in &mut volumes {
             record.labels.clear();
+            record.standby = standbys.remove(record.name.as_str());
             if lost_copies::holder(&state, record).is_none() {
                 record.lost_copy = None;
             }
@@ -392,7 +399,7 @@ impl Backups for BackupService {
         let job = {
             let state = self.store.read();
             let disks = FreeDisks::of(&state, &self.store.leader_state());
-            let facts = RestoreFacts { names, found, disks, now: sys::now() };
+            let facts = RestoreFacts { names, found, disks, standbys: self.standbys(), now: sys::now() };
             plan_restore(&state, &request, facts, sys::seed())?
         };
         start(&store, vec![job]).await

@@ -13,6 +13,7 @@ use skep_proto::pb::{self, BackupJobPhase};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::backups::StandbyReports;
 use crate::client::PlatformMemory;
 use skep_manager_state::store::{State, StoreView};
 
@@ -58,6 +59,7 @@ pub struct BackupLink {
     pub(crate) restoring: tokio::sync::Mutex<()>,
     /// Wakes the loop.
     pub(crate) news: Notify,
+    pub(crate) standbys: Mutex<StandbyReports>,
     /// The time and the bytes of the last report on each job.
     reports: Mutex<BTreeMap<String, (Instant, u64)>>,
 }
@@ -74,6 +76,7 @@ impl BackupLink {
 
     pub(crate) fn forget_reports(&self) {
         self.reports.lock().clear();
+        *self.standbys.lock() = StandbyReports::default();
     }
 
     /// Returns the jobs that have waited too long for their nodes.

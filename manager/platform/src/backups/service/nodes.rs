@@ -55,6 +55,13 @@ impl BackupAgent for BackupAgentService {
         Ok(Response::new(pb::BackupReportReply {}))
     }
 
+    async fn report_standby(&self, request: Request<pb::StandbyReport>) -> RpcResult<pb::StandbyReportReply> {
+        let node = self.store.calling_node(&request)?;
+        let state = self.store.read();
+        self.store.backup_link().standbys.lock().note(&state, node, request.into_inner(), sys::now());
+        Ok(Response::new(pb::StandbyReportReply { counter: state.index() }))
+    }
+
     async fn snapshot_before_removal(&self, request: Request<pb::FoundVolume>) -> RpcResult<pb::SafetySnapshot> {
         let node = self.store.calling_node(&request)?;
         Ok(Response::new(snapshot_before_removal(&self.store, node, request.get_ref()).await?.unwrap_or_default()))

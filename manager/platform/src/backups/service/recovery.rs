@@ -9,14 +9,18 @@ use super::calls::start;
 use super::{BackupService, write};
 use crate::backups::BackupAccess;
 use crate::backups::recovery::{EmptySlot, LostNode, RecoveryDraft, RecoveryPlan};
-use crate::backups::{LostData, RecoveryStep, RecoveryWatch, RestoreFacts, choice};
+use crate::backups::standbys::StandbyOffer;
+use crate::backups::{LostData, RecoveryStep, RecoveryWatch, RestoreFacts, StandbyReports, choice};
 use crate::guard::leader_note;
 use skep_manager_state::store::{CallStore, State, Store};
 use skep_manager_state::sys;
 use skep_manager_swarm::requests::FreeDisks;
 
 /// Time between two looks at the lost nodes.
-const ROUND_PERIOD: Duration = Duration::from_millis(500);
+const ROUND_PERIOD: Duration = Duration::from_millis(250);
+
+/// After this time, a recovery for a user goes on without the report on a standby.
+const REPORT_TIME_MAX: Duration = Duration::from_secs(10);
 
 async fn release_slots(store: &Store, empty: Vec<EmptySlot>) -> Result<(), Status> {
     for slot in empty {
@@ -28,6 +32,9 @@ async fn release_slots(store: &Store, empty: Vec<EmptySlot>) -> Result<(), Statu
 
 impl BackupService {
     async fn read_lost(&self, names: &[String]) -> Result<pb::VolumeSnapshots, Status> {
+        if names.is_empty() {
+            return Ok(pb::VolumeSnapshots::default());
+        }
         let selector = pb::SnapshotSelector::default();
         let mut found = self.read_enough(names, &selector).await?;
         let relatives = choice::relatives(&self.store.read(), names, &found);
@@ -38,7 +45,25 @@ impl BackupService {
 
     fn plan(&self, state: &State, node: &LostNode, found: &pb::VolumeSnapshots) -> RecoveryPlan {
         let disks = &FreeDisks::of(state, &self.store.leader_state());
-        RecoveryDraft { state, node, found, disks, now: sys::now() }.plan(sys::seed())
+        let standbys = &self.standbys();
+        RecoveryDraft { state, node, found, disks, standbys, now: sys::now() }.plan(sys::seed())
+    }
+
+    pub(super) fn standbys(&self) -> StandbyReports {
+        self.store.backup_link().standbys.lock().clone()
+    }
+
+    /// Waits until a new leader has heard of the standbys of some records.
+    async fn until_standbys_known(&self, names: &[String]) {
+        let is_unknown = || {
+            let (state, reports) = (self.store.read(), self.standbys());
+            let mut records = names.iter().filter_map(|name| state.volume_backup(name));
+            records.any(|record| matches!(reports.offer(&state, record), StandbyOffer::Unknown(_)))
+        };
+        let deadline = tokio::time::Instant::now() + REPORT_TIME_MAX;
+        while is_unknown() && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(ROUND_PERIOD).await;
+        }
     }
 
     pub(super) async fn recover(
@@ -50,6 +75,7 @@ impl BackupService {
             let state = self.store.read();
             LostNode::find(&state, &request.node)?.records(&state)
         };
+        self.until_standbys_known(&names).await;
         let found = self.read_lost(&names).await?;
         let _turn = self.store.backup_link().restoring.lock().await;
         let RecoveryPlan { reply: mut plan, empty, .. } = {
@@ -74,7 +100,7 @@ impl BackupService {
         loop {
             let began = tokio::time::Instant::now();
             let done_bytes = |job: &str| self.store.backup_link().done_bytes(job);
-            let (notes, due) = watch.review(&self.store.read(), done_bytes, sys::now());
+            let (notes, due) = watch.review(&self.store.read(), &self.standbys(), done_bytes, sys::now());
             store.set_recoveries(notes);
             let pause = ROUND_PERIOD.max(began.elapsed() * 50);
             for data in due {
@@ -93,13 +119,13 @@ impl BackupService {
         watch: &RecoveryWatch,
         data: &LostData,
     ) -> Result<Option<pb::RecoveryNote>, Status> {
-        let names = data.records(&self.store.read());
+        let names = data.records(&self.store.read(), &self.standbys());
         let found = self.read_lost(&names).await?;
         let _turn = self.store.backup_link().restoring.lock().await;
         let step = {
             let state = self.store.read();
             let disks = FreeDisks::of(&state, &self.store.leader_state());
-            let facts = RestoreFacts { names, found, disks, now: sys::now() };
+            let facts = RestoreFacts { names, found, disks, standbys: self.standbys(), now: sys::now() };
             watch.plan(&state, data, &facts, sys::seed()).map_err(Status::failed_precondition)?
         };
         let Some(RecoveryStep { jobs, empty, note }) = step else { return Ok(None) };

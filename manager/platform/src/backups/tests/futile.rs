@@ -20,7 +20,8 @@ fn refusal(world: &mut World, listed: &[(u64, u64)], edit: fn(&mut pb::RestoreSn
     let found = pb::VolumeSnapshots { snapshots: (1..).zip(listed).map(snapshot).collect(), errors: Vec::new() };
     let mut request = pb::RestoreSnapshotRequest::default();
     edit(&mut request);
-    let (facts, seed) = (RestoreFacts::new(vec![NAMES[0].to_owned()], found, world.now), world.seed());
+    let (facts, seed) =
+        (RestoreFacts::new(vec![NAMES[0].to_owned()], found, Default::default(), world.now), world.seed());
     plan_restore(&world.state, &request, facts, seed).map_or_else(|it| Some(it.to_string()), |it| it.error_if_unchanged)
 }
 

@@ -40,7 +40,9 @@ fn plan(world: &mut World, free: [u64; 2]) -> pb::NodeRecovery {
     let disks = &FreeDisks([(node_id(2), free[0]), (node_id(3), free[1])].into());
     let node = &LostNode::find(&world.state, "n1").unwrap();
     let seed = world.seed();
-    RecoveryDraft { state: &world.state, node, found, disks, now: world.now }.plan(seed).reply
+    RecoveryDraft { state: &world.state, node, found, disks, standbys: &Default::default(), now: world.now }
+        .plan(seed)
+        .reply
 }
 
 #[test]

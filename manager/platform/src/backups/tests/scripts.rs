@@ -7,21 +7,29 @@
 //! | `target NAME` | Adds a target. Without one, the leader adds `nodes`. |
 //! | `service NAME [LABEL=VALUE]` | Runs a service of the stack `shop` on n1, with a volume of the same name. |
 //! | `wait SECONDS`, `elect` | Lets time pass, or begins the term of another leader. |
-//! | `lose NODE`, `return NODE`, `drain NODE` | Changes a node. |
+//! | `lose NODE`, `return NODE`, `drain NODE`, `activate NODE` | Changes a node. |
 //! | `fence` | Ends the tasks of the lost nodes, as their watchdogs do. |
 //! | `stop` | Lets the nodes stop the tasks that the leader has told to. |
 //! | `plan` | Lets the leader decide until it rests. |
 //! | `work [VOLUME] [damaged \| full]` | Lets the nodes end the phase of each active job, or of one. |
-//! | `restore VOLUME`, `cancel VOLUME` | Does the request of a user. |
+//! | `restore VOLUME`, `cancel VOLUME`, `recover NODE` | Does the request of a user. |
+//! | `wipe NODE VOLUME` | Gives a node other data under this name. |
+//! | `standbys` | Lets the leader choose the standbys. |
+//! | `feed [full]` | Lets the ends of each standby that are up report a round, or a full disk. |
 
 use std::fmt::Write;
 
 use skep_proto::model::stack::NAMESPACE_LABEL;
 use skep_proto::model::{Availability, NodeId, OnDisconnect};
+use skep_proto::pb::standby_report::End;
 use skep_proto::pb::{BackupFailure, BackupJobPhase as Phase};
 
 use super::*;
-use crate::backups::{RecoveryWatch, RestoreFacts, automatic, cancel_restores, plan_restore};
+use crate::backups::recovery::{LostNode, RecoveryDraft};
+use crate::backups::standbys::{self, may_feed};
+use crate::backups::{
+    RecoveryWatch, RestoreFacts, StandbyFacts, StandbyReports, automatic, cancel_restores, plan_restore, plan_standbys,
+};
 use crate::fixture::run::script::check_script;
 use skep_manager_state::store::TaskPlacement;
 
@@ -32,6 +40,8 @@ struct ScriptedSwarm {
     watch: RecoveryWatch,
     /// The snapshots that the targets have.
     found: pb::VolumeSnapshots,
+    standbys: StandbyReports,
+    has_standbys: bool,
     /// The last id of a copy.
     data_id: u64,
 }
@@ -44,7 +54,8 @@ impl ScriptedSwarm {
     fn new() -> Self {
         let mut world = World::new(NODES);
         world.create_cluster(2);
-        Self { watch: RecoveryWatch::new(world.now), world, found: pb::VolumeSnapshots::default(), data_id: 0 }
+        let (found, standbys) = Default::default();
+        Self { watch: RecoveryWatch::new(world.now), world, found, standbys, has_standbys: false, data_id: 0 }
     }
 
     fn run(&mut self, words: &[&str]) -> String {
@@ -65,10 +76,23 @@ impl ScriptedSwarm {
             }
             ["service", name, ref labels @ ..] => self.add_service(name, labels),
             ["wait", seconds] => world.wait(Duration::from_secs(seconds.parse().unwrap())),
-            ["elect"] => self.watch = RecoveryWatch::new(world.now),
+            ["elect"] => (self.watch, self.standbys) = (RecoveryWatch::new(world.now), StandbyReports::default()),
             ["lose", node] => world.set_node_state(number_of(node), NodeState::Down),
             ["return", node] => world.set_node_state(number_of(node), NodeState::Ready),
             ["drain", node] => world.edit_node(number_of(node), |it| it.spec.availability = Availability::Drain),
+            ["activate", node] => world.edit_node(number_of(node), |it| it.spec.availability = Availability::Active),
+            ["standbys"] => {
+                self.has_standbys = true;
+                let (seed, facts) =
+                    (world.seed(), StandbyFacts { reports: &self.standbys, room: Default::default(), now: world.now });
+                plan_standbys(&world.state, facts, seed).into_iter().for_each(|changes| world.apply(changes));
+            }
+            ["feed", ref failure @ ..] => self.feed(failure == ["full"]),
+            ["recover", node] => self.recover_for_user(node),
+            ["wipe", node, volume] => {
+                self.data_id += 1;
+                report_volume(world, number_of(node), volume, self.data_id);
+            }
             ["fence"] => self.fence(),
             ["stop"] => assert!(world.run_agents(), "no task stops"),
             ["plan"] => return self.plan(),
@@ -130,10 +154,11 @@ impl ScriptedSwarm {
 
     /// Starts the recoveries that are due.
     fn recover(&mut self) -> Result<(), String> {
-        let (_, due) = self.watch.review(&self.world.state, |_| 0, self.world.now);
+        let (_, due) = self.watch.review(&self.world.state, &self.standbys, |_| 0, self.world.now);
         for data in due {
             let seed = self.world.seed();
-            let facts = RestoreFacts::new(data.records(&self.world.state), self.found.clone(), self.world.now);
+            let names = data.records(&self.world.state, &self.standbys);
+            let facts = RestoreFacts::new(names, self.found.clone(), self.standbys.clone(), self.world.now);
             if let Some(step) = self.watch.plan(&self.world.state, &data, &facts, seed)? {
                 self.world.apply(step.jobs.into_iter().flat_map(jobs::put).collect());
             }
@@ -141,9 +166,44 @@ impl ScriptedSwarm {
         Ok(())
     }
 
+    fn recover_for_user(&mut self, node: &str) {
+        let (seed, World { state, now, .. }) = (self.world.seed(), &self.world);
+        let (node, disks) = (&LostNode::find(state, node).unwrap(), &Default::default());
+        let plan =
+            RecoveryDraft { state, node, found: &self.found, disks, standbys: &self.standbys, now: *now }.plan(seed);
+        self.world.apply(plan.reply.jobs.into_iter().filter(|job| job.version == 0).flat_map(jobs::put).collect());
+    }
+
+    fn feed(&mut self, is_full: bool) {
+        let World { state, now, .. } = &self.world;
+        let is_up = |id: &NodeId| state.node(*id).is_some_and(|node| node.has_contact());
+        for (record, standby) in state.volume_backups().filter_map(|it| Some((it, it.standby.as_ref()?))) {
+            let [primary, node] = [&record.node, &standby.node].map(|id| NodeId::from_bytes(id).unwrap());
+            let mut report = |node, end| {
+                self.standbys.note(state, node, pb::StandbyReport { id: standby.id.clone(), end: Some(end) }, *now)
+            };
+            if is_up(&primary) && is_up(&node) && may_feed(state, primary, node, &standby.id) {
+                let mut progress = pb::StandbyProgress::default();
+                if is_full {
+                    (progress.error, progress.failure) =
+                        ("its disk is full".to_owned(), pb::StandbyFailure::Full.into());
+                } else {
+                    let data_ids = [(record.name.clone(), record.data_id)].into();
+                    report(
+                        node,
+                        End::Copy(pb::StandbyCopy { saved_at: now.0, data_ids, size_bytes: 1, ..Default::default() }),
+                    );
+                }
+                report(primary, End::Progress(progress));
+            }
+        }
+    }
+
     fn restore(&mut self, volume: &str) -> Result<(), String> {
-        let (seed, facts) =
-            (self.world.seed(), RestoreFacts::new(self.records(volume), self.found.clone(), self.world.now));
+        let (seed, facts) = (
+            self.world.seed(),
+            RestoreFacts::new(self.records(volume), self.found.clone(), self.standbys.clone(), self.world.now),
+        );
         let snapshot = Some(pb::SnapshotSelector { volume: volume.into(), ..Default::default() });
         let request = pb::RestoreSnapshotRequest { snapshot, ..Default::default() };
         let job = plan_restore(&self.world.state, &request, facts, seed);
@@ -213,15 +273,26 @@ impl ScriptedSwarm {
         }
         for record in state.volume_backups() {
             facts.extend(record.repositories.iter().filter_map(|status| self.repository_fact(record, status)));
-            if record.lost_copy.is_some() {
+            if let Some(standby) = record.lost_copy.as_ref().map(|_| &record.standby) {
+                let node = standby.as_ref().map_or("no node", |it| &it.node_name);
+                facts
+                    .extend(self.has_standbys.then(|| format!("{node} keeps a standby of the lost {}", record.volume)));
                 facts.push(format!("{} keeps a lost copy of {}", record.node_name, record.volume));
             }
+        }
+        let known = StandbyFacts { reports: &self.standbys, room: Default::default(), now: *now };
+        let shown = standbys::shown(state, &coverage::covered(state), &known);
+        for (record, it) in state.volume_backups().filter_map(|record| Some((record, shown.get(record.name.as_str())?)))
+        {
+            let line =
+                format!("standby {:.4} of {} on {}: {:?} {}", it.id, record.volume, it.node_name, it.state(), it.cause);
+            facts.push(line.trim_end().to_owned());
         }
         for claim in state.claims().iter() {
             let copy = claim.mark.id.map_or(0, DataId::get);
             facts.push(format!("service {} uses copy {copy} on {}", claim.service, claim.hostname));
         }
-        let (notes, _) = self.watch.review(state, |_| 0, *now);
+        let (notes, _) = self.watch.review(state, &self.standbys, |_| 0, *now);
         facts.extend(notes.iter().map(|note| format!("note ({:?}): {}; {}", note.stage(), note.text, note.advice)));
         facts
     }
@@ -281,4 +352,19 @@ fn damaged_snapshot_ends_the_recovery_of_the_whole_stack() {
 #[test]
 fn volumes_of_a_recovery_install_together() {
     play("together");
+}
+
+#[test]
+fn recovery_takes_the_standby_and_a_new_one_follows() {
+    play("standby");
+}
+
+#[test]
+fn standby_leaves_a_lost_or_full_node_and_never_while_it_is_the_last_copy() {
+    play("standby-nodes");
+}
+
+#[test]
+fn recovery_takes_the_newest_copy_and_passes_over_no_standby() {
+    play("standby-choice");
 }

@@ -69,7 +69,7 @@ impl Shop {
 
     fn decide(&self) -> Option<Decision> {
         let World { state, now, .. } = &self.world;
-        lost_stacks(state).first().map(|it| it.decide(state, self.leading_since, *now))
+        lost_stacks(state, &Default::default()).first().map(|it| it.decide(state, self.leading_since, *now))
     }
 
     fn edit_node(&mut self, availability: Availability, cause: DownCause) {
@@ -94,9 +94,10 @@ impl Shop {
         let mut found =
             pb::VolumeSnapshots { snapshots: state.volume_backups().map(snapshot).collect(), errors: Vec::new() };
         edit(&mut found.snapshots[0]);
-        let lost = lost_stacks(state).remove(0);
+        let standbys = &Default::default();
+        let lost = lost_stacks(state, standbys).remove(0);
         let (node, disks) = (&LostNode::of_stack(lost.node, lost.name), &FreeDisks([].into()));
-        let plan = RecoveryDraft { state, node, found: &found, disks, now: self.world.now }.plan(seed);
+        let plan = RecoveryDraft { state, node, found: &found, disks, standbys, now: self.world.now }.plan(seed);
         lost.refusal(state, &plan, &found).map_or(Ok(()), |hold| Err(hold.to_string()))?;
         self.world.apply(plan.reply.jobs.into_iter().flat_map(jobs::put).collect());
         Ok(())
@@ -116,6 +117,10 @@ fn long_pauses_slow_the_minute_and_the_outlook_names_the_real_loss() {
         let outlook = RecoveryOutlook::of(&world.state, service.id, &service.spec).unwrap();
         outlook.gist() + &outlook.figures()
     };
+    assert!(outlook(&shop.world).ends_with("on its standby, without about 10 seconds of writes"));
+    let service = shop.world.state.service_by_name("db").unwrap().id;
+    shop.world.update(service, |spec| drop(spec.labels.insert(POLICY_LABEL.into(), "tar_command=dump".into())));
+    shop.world.wait(MINUTE);
     assert!(outlook(&shop.world).contains("about a minute of writes (if its snapshots prove too costly"));
     let mut minutes = Vec::new();
     for minute in 0..=12 {
@@ -137,7 +142,7 @@ fn long_pauses_slow_the_minute_and_the_outlook_names_the_real_loss() {
 }
 
 #[test]
-fn stack_with_the_label_gets_a_snapshot_each_minute() {
+fn volume_without_a_standby_gets_a_snapshot_each_minute() {
     let mut shop = Shop::new(OnDisconnect::StopAfter(AFTER));
     assert_eq!((save(&mut shop.world).len(), save(&mut shop.world).len()), (2, 0));
     shop.world.wait(MINUTE);
@@ -161,8 +166,9 @@ fn recovery_is_left_to_a_person_for_each_doubt() {
         assert_eq!(shop.decide(), held(hold));
     }
     for (availability, cause, hold) in [
-        (Availability::Pause, DownCause::Unspecified, Hold::Withdrawn),
-        (Availability::Drain, DownCause::Unspecified, Hold::Withdrawn),
+        (Availability::Pause, DownCause::Unspecified, Hold::Paused),
+        (Availability::Drain, DownCause::Unspecified, Hold::Paused),
+        (Availability::Pause, DownCause::DaemonLost, Hold::Withdrawn),
         (Availability::Active, DownCause::DaemonLost, Hold::DaemonLost),
     ] {
         let mut shop = Shop::due();

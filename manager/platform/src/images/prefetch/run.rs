@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
+use crate::backups::standby_services;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use skep_manager_swarm::data::explain::name_of;
+use skep_manager_swarm::successors::ImageNeeds;
 use skep_proto::model::{NodeId, NodeState, Service, ServiceId, Slot, TaskId, TaskState};
 use skep_proto::pb;
 use skep_proto::pb::node_agent_client::NodeAgentClient;
@@ -33,6 +35,9 @@ const ROUND_PERIOD: Duration = Duration::from_secs(5);
 /// After each round, the loop pauses for its processor time multiplied by this factor.
 const PAUSE_FACTOR: u32 = 10;
 
+/// The node of a standby is asked again after this time, because a user may have removed the images.
+const STANDBY_PERIOD: Duration = Duration::from_secs(5 * 60);
+
 type FetchKey = (ImageSet, NodeId);
 
 /// The last order to a node.
@@ -48,15 +53,17 @@ struct Prefetcher {
     links: NodeLinks,
     table: Fetches,
     orders: BTreeMap<FetchKey, FetchOrder>,
-    /// Each call ends with its result, or with `None` if it was cancelled.
+    /// The time of the last order to each node of a standby. Nothing waits for these, so the table lacks them.
+    standby_orders: BTreeMap<FetchKey, Instant>,
+    /// Each call ends with its result, or with `None` if it was cancelled or serves a standby.
     calls: FuturesUnordered<BoxFuture<'static, Option<(FetchKey, ImageSupply)>>>,
 }
 
 /// Runs the loop until `stop` is cancelled.
 pub async fn run(store: Store, links: NodeLinks, stop: CancellationToken) {
     let mut subscription = store.subscribe_to(Topics { services: true, nodes: true, objects: true, ..Topics::NONE });
-    let (table, orders, calls) = Default::default();
-    let mut prefetcher = Prefetcher { store, links, table, orders, calls };
+    let (table, orders, standby_orders, calls) = Default::default();
+    let mut prefetcher = Prefetcher { store, links, table, orders, standby_orders, calls };
     let rounds = async {
         loop {
             let begun = sys::thread_time();
@@ -99,12 +106,28 @@ impl Prefetcher {
                 }
             }
         }
+        self.supply_standbys(&state);
         self.table.by_stack = wants.stack_supplies(&self.table);
         let published = Arc::clone(&store.leader_state().fetches);
         let changed = changed_services(&state, &published, &self.table);
         drop(state);
         if *published != self.table {
             store.set_fetches(self.table.clone(), changed);
+        }
+    }
+
+    /// Orders the images that a recovery would need. They follow the release, so that they do not slow it down.
+    fn supply_standbys(&mut self, state: &State) {
+        self.standby_orders.retain(|_, at| at.elapsed() < STANDBY_PERIOD);
+        for ((_, node), service) in standby_services(state) {
+            let needs = ImageNeeds::on_node(state, service, node);
+            if needs.run_somewhere && !needs.nodes.is_empty() && is_ready(state, node) {
+                self.standby_orders.entry((needs.images, node)).or_insert_with(|| {
+                    let fetching = fetch(self.store.clone(), self.links.clone(), Arc::clone(service), node);
+                    self.calls.push(Box::pin(fetching.map(|_| None)));
+                    Instant::now()
+                });
+            }
         }
     }
 

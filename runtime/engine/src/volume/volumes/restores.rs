@@ -30,6 +30,18 @@ impl Volumes {
         self.inner.dir.volume(".snapshots")
     }
 
+    /// Returns the folder for the standbys of other machines' volumes, on the filesystem of the volumes.
+    #[must_use]
+    pub fn standby_dir(&self) -> PathBuf {
+        self.inner.dir.volume(".standbys")
+    }
+
+    /// Returns the path of the directory of a copy.
+    #[must_use]
+    pub fn restored_files(&self, copy: &str) -> PathBuf {
+        self.restoring(copy).join(DATA)
+    }
+
     /// Returns the path at which the caller creates the directory of a copy, or `None` if the copy is
     /// complete. Discards an incomplete one.
     ///
