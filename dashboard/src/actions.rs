@@ -13,7 +13,7 @@ use skep_proto::pb::{self, ApiRole, Availability, DataChoice, FollowerAction, Sp
 use tonic::Status;
 
 use crate::client::{UserClient, explain, http_status, is_outage, reference, within};
-use crate::html::{encode, now_ms, quote, sentence, url};
+use crate::html::{encode, is_empty, now_ms, quote, sentence, url};
 use crate::layout::WebPage;
 use crate::server::Visitor;
 use crate::summary::{ServiceSummary, word};
@@ -90,7 +90,7 @@ impl PageAction {
             Self::Recover => (
                 "Recover",
                 "node recover",
-                "Its volumes return to their last snapshots on other nodes, without the writes since then.",
+                "Its volumes return on other nodes, without the writes since the copies below.",
             ),
             Self::UseCopy => (
                 "Use a copy",
@@ -185,6 +185,7 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
     let details = match action {
         PageAction::Drain => drain::effects(view, name).await?,
         PageAction::Recover => recovery::effects(view, name).await?,
+        PageAction::Activate => recovery::activation_warning(&view.node(name).await?, &view.recoveries().await),
         PageAction::RollbackStack => rollback::effects(view, name, to).await?,
         PageAction::Scale => writer_warning(&view.service(name).await?),
         PageAction::Rollback => {
@@ -194,6 +195,7 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
         _ if action.is_for_follower() => follower_fields(view, action, name).await,
         _ => Html::default(),
     };
+    let is_harmful = action.is_harmful() || (action == PageAction::Activate && !is_empty(&details));
     let versions = history.last().zip(history.iter().find(|record| record.spec_version == to));
     let unit = if action == PageAction::RollbackStack { "revision" } else { "version" };
     // The follower of previews has no page.
@@ -216,7 +218,7 @@ pub(crate) async fn form(view: &ClusterView<'_>, action: &str, name: &str) -> Re
                 }
             }
             p.bad role="alert" {}
-            .row { a.button.end data-cancel href=(back) { "Cancel" } button.primary.bad[action.is_harmful()] { (label) } }
+            .row { a.button.end data-cancel href=(back) { "Cancel" } button.primary.bad[is_harmful] { (label) } }
         }
     };
     Ok(WebPage { is_static: true, ..WebPage::new(label, body) })
@@ -351,7 +353,7 @@ async fn call(client: &UserClient, action: PageAction, name: String, form: Actio
             }
             return set_availability(client, name, action).await;
         }
-        PageAction::Recover => return recovery::call(client, &name, false).await.map(|plan| plan.gaps),
+        PageAction::Recover => return recovery::begin(client, &name).await,
         PageAction::UseCopy | PageAction::StartEmpty => {
             let choice = if action == PageAction::UseCopy { DataChoice::UseCopy } else { DataChoice::StartEmpty };
             let request =

@@ -71,10 +71,40 @@ pub(crate) async fn moves(view: &ClusterView<'_>, node: &str) -> Html {
                 Phase::Committed if it.error.is_empty() => {}
                 Phase::Committed | Phase::Failed => .banner.warning { p { "Failed to move " (what) ": " (it.error) "." } },
                 _ => .banner { p {
-                    "Moving " (what) " (" (word(it.phase())) ", " (size(it.total_bytes)) ")."
+                    "Moving " (what) " (" (progress(it)) ")."
                     @if it.drains { " The node is drained afterwards." }
                 } },
             }
+        }
+    }
+}
+
+/// Describes the step of a move. The target counts each byte twice: when it arrives, and when it is verified.
+fn progress(it: &pb::VolumeMove) -> String {
+    let (done, total) = (it.done_bytes, it.total_bytes);
+    let share = |bytes: u64| format!("{}% of {}", (bytes.saturating_mul(100) / total.max(1)).min(100), size(total));
+    match it.phase() {
+        Phase::Copying if done <= total => format!("copying, {}", share(done)),
+        Phase::Copying => format!("verifying, {}", share(done - total)),
+        phase => format!("{}, {}", word(phase), size(total)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn move_shows_the_percentage_of_its_step() {
+        for (phase, done_bytes, total_bytes, expected) in [
+            (Phase::Stopping, 0, 1_000, "stopping, 1000 B"),
+            (Phase::Copying, 0, 0, "copying, 0% of 0 B"),
+            (Phase::Copying, 450, 1_000, "copying, 45% of 1000 B"),
+            (Phase::Copying, 1_200, 1_000, "verifying, 20% of 1000 B"),
+            (Phase::Copying, 2_500, 1_000, "verifying, 100% of 1000 B"),
+        ] {
+            let it = pb::VolumeMove { phase: phase.into(), done_bytes, total_bytes, ..Default::default() };
+            assert_eq!(progress(&it), expected);
         }
     }
 }

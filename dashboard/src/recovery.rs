@@ -1,4 +1,4 @@
-//! Shows what the recovery of a lost node will restore, and starts it.
+//! Shows what the recovery of a lost node will restore, and starts it. Warns if an activation starts it.
 
 use maud::{Html, html};
 use skep_proto::pb;
@@ -7,9 +7,10 @@ use tonic::Status;
 
 use crate::client::UserClient;
 use crate::html::prose;
+use crate::summary::NodeSummary;
 use crate::view::ClusterView;
 
-pub(crate) async fn call(client: &UserClient, node: &str, dry_run: bool) -> Result<pb::NodeRecovery, Status> {
+async fn call(client: &UserClient, node: &str, dry_run: bool) -> Result<pb::NodeRecovery, Status> {
     let request = pb::RecoverNodeRequest { node: node.to_owned(), dry_run };
     let plan = BackupsClient::new(client.channel()).recover_node(request).await?.into_inner();
     if plan.jobs.is_empty() && plan.services.is_empty() {
@@ -22,7 +23,28 @@ pub(crate) async fn call(client: &UserClient, node: &str, dry_run: bool) -> Resu
     Ok(plan)
 }
 
-/// Names each volume with the age of its snapshot, and the services that will keep waiting.
+/// Begins the recovery. Returns the sentences for the user.
+pub(crate) async fn begin(client: &UserClient, node: &str) -> Result<Vec<String>, Status> {
+    let mut sentences = call(client, node, false).await?.gaps;
+    sentences.insert(0, "the recovery has begun, and this page will show its result and the lost writes".to_owned());
+    Ok(sentences)
+}
+
+/// Names the recoveries that only the pause of a node holds back, with the writes that they lose.
+pub(crate) fn activation_warning(node: &NodeSummary, notes: &[pb::RecoveryNote]) -> Html {
+    let is_down = node.status.state() == pb::NodeState::Down;
+    html! {
+        @for note in notes.iter().filter(|it| is_down && it.is_paused && it.node_name == node.name()) {
+            @let subject = if note.stack.is_empty() { note.services.join(", ") } else { note.stack.clone() };
+            .banner.warning { p {
+                "The node is still down, so this starts the recovery of " strong { (subject) } ", which loses "
+                (note.loss) ". To keep them, start the node first."
+            } }
+        }
+    }
+}
+
+/// Names each volume with the age of its standby or snapshot, and the services that will keep waiting.
 pub(crate) async fn effects(view: &ClusterView<'_>, node: &str) -> Result<Html, Status> {
     let plan = call(&view.client, node, true).await?;
     Ok(html! {
@@ -33,4 +55,30 @@ pub(crate) async fn effects(view: &ClusterView<'_>, node: &str) -> Result<Html, 
         @for notice in &plan.notices { (prose(notice)) }
         @for gap in &plan.gaps { .banner.warning { (prose(gap)) } }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use pb::NodeState::{Down, Ready};
+
+    use super::*;
+
+    #[test]
+    fn activation_warns_only_if_it_starts_a_recovery() {
+        let warning = "starts the recovery of <strong>shop</strong>, which loses the writes to &lt;db&gt;.";
+        for (state, name, is_paused, warns) in [
+            (Down, "n2", true, true),
+            (Down, "n2", false, false),
+            (Down, "n3", true, false),
+            (Ready, "n2", true, false),
+        ] {
+            let mut node = NodeSummary::default();
+            node.description.hostname = name.into();
+            node.status.set_state(state);
+            let (stack, node_name, loss) = ("shop".into(), "n2".into(), "the writes to <db>".into());
+            let note = pb::RecoveryNote { stack, node_name, is_paused, loss, ..Default::default() };
+            let shown = activation_warning(&node, &[note]).into_string();
+            assert_eq!((shown.contains(warning), shown.is_empty()), (warns, !warns), "{shown}");
+        }
+    }
 }

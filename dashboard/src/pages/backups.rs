@@ -1,17 +1,17 @@
-//! The backup targets, and the last snapshot of each volume in each of them.
+//! The backup targets, and the last snapshot of each volume in each of them, beside its standby.
 
 use maud::{Html, ToHtml, html};
-use skep_proto::pb;
+use skep_proto::pb::{self, StandbyState};
 use tonic::Status;
 
 use crate::findings;
-use crate::html::{Badge, Paging, Tone, badge, commas, empty, now_ms, prose, size, table, time};
+use crate::html::{Badge, Paging, Tone, badge, commas, duration, empty, now_ms, prose, size, table, time};
 use crate::layout::WebPage;
 use crate::problems;
 use crate::view::ClusterView;
 
-const COLUMNS: [&str; 9] =
-    ["Volume", "Node", "Target", "State", "Last snapshot", "Pace", "Size", "Pause", "Last check"];
+const COLUMNS: [&str; 10] =
+    ["Volume", "Node", "Target", "State", "Last snapshot", "Pace", "Size", "Pause", "Last check", "Standby"];
 
 pub(super) async fn list(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let (targets, volumes) = tokio::try_join!(view.backup_targets(), view.volume_backups())?;
@@ -47,6 +47,30 @@ pub(super) fn last_snapshot(volume: &pb::ClusterVolume, backups: &[pb::VolumeBac
     match own {
         Some(backup) => html! { a href="/ui/backups" { (last_or_first(backup, backup.saved_at().unwrap_or(0))) } },
         None => html! { @if !backups.is_empty() { small { "not scheduled" } } },
+    }
+}
+
+/// Shows the standby of a volume, if it has one.
+pub(super) fn standby(volume: &pb::ClusterVolume, backups: &[pb::VolumeBackup]) -> Html {
+    let own = backups.iter().find(|it| it.standby.is_some() && it.volume == volume.name && it.node == volume.node);
+    own.map(|it| standby_cell(it, now_ms())).unwrap_or_default()
+}
+
+/// Shows the node and the age of a standby, with its last pause.
+fn standby_cell(volume: &pb::VolumeBackup, now: u64) -> Html {
+    let Some(standby) = &volume.standby else { return Html::default() };
+    let (node, age) = (&standby.node_name, duration(now.saturating_sub(standby.saved_at)));
+    let text = match standby.state() {
+        StandbyState::Missing => "missing".to_owned(),
+        StandbyState::Filling => format!("{node}, filling ({})", size(standby.size_bytes)),
+        _ if standby.saved_at == 0 => format!("{node}, no whole copy"),
+        StandbyState::Current => format!("{node}, {age} old"),
+        StandbyState::Behind => format!("{node}, {age} behind"),
+        StandbyState::Waiting => format!("{node}, {age} old, ready for a recovery"),
+    };
+    html! {
+        (text)
+        small { @if standby.pause_ms > 0 { p { "Last pause: " (standby.pause_ms) " ms" } } (prose(&standby.cause)) }
     }
 }
 
@@ -100,7 +124,7 @@ fn state(status: &pb::RepositoryStatus) -> Badge {
     }
 }
 
-fn row(volume: &pb::VolumeBackup, status: &pb::RepositoryStatus, targets: &[pb::BackupTarget]) -> [Html; 9] {
+fn row(volume: &pb::VolumeBackup, status: &pb::RepositoryStatus, targets: &[pb::BackupTarget]) -> [Html; 10] {
     let saved = Some(status).filter(|it| it.has_snapshot());
     [
         volume.volume.to_html(),
@@ -112,5 +136,30 @@ fn row(volume: &pb::VolumeBackup, status: &pb::RepositoryStatus, targets: &[pb::
         commas(saved.map(|it| size(it.size_bytes))),
         commas(saved.map(|it| format!("{} ms", it.pause_ms))),
         time_or_never(status.checked_at),
+        standby_cell(volume, now_ms()),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn standby_shows_its_node_its_age_and_its_pause() {
+        for (state, saved_at, expected) in [
+            (StandbyState::Current, 196_000, "&lt;n3, 4 seconds old"),
+            (StandbyState::Filling, 0, "&lt;n3, filling (2 KiB)"),
+            (StandbyState::Behind, 1_000, "&lt;n3, 3 minutes behind"),
+            (StandbyState::Behind, 0, "&lt;n3, no whole copy"),
+            (StandbyState::Waiting, 1_000, "&lt;n3, 3 minutes old, ready for a recovery"),
+            (StandbyState::Missing, 0, "missing"),
+        ] {
+            let (node_name, state) = ("<n3".into(), state.into());
+            let standby =
+                pb::Standby { node_name, state, saved_at, size_bytes: 2_048, pause_ms: 12, ..Default::default() };
+            let shown = standby_cell(&pb::VolumeBackup { standby: Some(standby), ..Default::default() }, 200_000);
+            assert_eq!(shown.into_string(), format!("{expected}<small><p>Last pause: 12 ms</p></small>"));
+        }
+        assert_eq!(standby_cell(&pb::VolumeBackup::default(), 0).into_string(), "");
+    }
 }

@@ -7,7 +7,7 @@ use skep_proto::pb::object_spec::Content;
 use skep_proto::pb::{self, AuditKind, ChangeAction, ChangeKind, ObjectKind};
 use tonic::Status;
 
-use super::backups::last_snapshot;
+use super::backups::{last_snapshot, standby};
 use crate::html::{
     Badge, Paging, ROWS_MAX, Tone, badge, clock, commas, link, missing, shorten, size, table, time, url,
 };
@@ -15,7 +15,7 @@ use crate::layout::WebPage;
 use crate::summary::{ServiceSummary, id_text, word};
 use crate::view::ClusterView;
 
-const VOLUME_COLUMNS: [&str; 5] = ["Volume", "Node", "State", "Used by", "Last snapshot"];
+const VOLUME_COLUMNS: [&str; 6] = ["Volume", "Node", "State", "Used by", "Last snapshot", "Standby"];
 
 pub(super) async fn volumes(view: &ClusterView<'_>) -> Result<WebPage, Status> {
     let volumes = view.volumes().await?;
@@ -46,7 +46,7 @@ pub(super) async fn volumes_of(view: &ClusterView<'_>, services: &[ServiceSummar
     }
 }
 
-fn volume_row(volume: &pb::ClusterVolume, backups: &[pb::VolumeBackup]) -> [Html; 5] {
+fn volume_row(volume: &pb::ClusterVolume, backups: &[pb::VolumeBackup]) -> [Html; 6] {
     let node = html! { a href=(url("nodes", &id_text(&volume.node))) { (volume.node_name) } };
     [
         volume.name.to_html(),
@@ -54,6 +54,7 @@ fn volume_row(volume: &pb::ClusterVolume, backups: &[pb::VolumeBackup]) -> [Html
         volume.state.to_html(),
         commas(volume.users.iter().map(|user| link("services", user))),
         last_snapshot(volume, backups),
+        standby(volume, backups),
     ]
 }
 

@@ -85,7 +85,7 @@ pub(super) async fn show(view: &ClusterView<'_>, name: &str, tab: Tab) -> Result
 
 async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Html {
     let selection = pb::ListTasksRequest { services: vec![service.spec.name.clone()], ..Default::default() };
-    let (found, update, usage, tasks, routes, volumes) = tokio::join!(
+    let (mut found, update, usage, tasks, routes, volumes) = tokio::join!(
         problems::of_services(view, slice::from_ref(service), problems::SHOWN_MAX),
         update(view, service),
         view.usage(&service.spec.name),
@@ -94,6 +94,7 @@ async fn status(view: &ClusterView<'_>, service: &ServiceSummary) -> Html {
         lists::volumes_of(view, slice::from_ref(service)),
     );
     let warnings = if found.is_empty() { service.warnings.as_slice() } else { &[] };
+    found.extend(problems::of_ended_recoveries(&view.recoveries().await, None, &[&service.spec.name]));
     let schedule = service.spec.job.iter().flat_map(|job| &job.schedule);
     let mounts = service
         .container

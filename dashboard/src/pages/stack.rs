@@ -238,6 +238,7 @@ async fn status(view: &ClusterView<'_>, name: &str, stack: &StackSummary) -> Htm
         lists::volumes_of(view, &stack.services),
     );
     found.extend(problems::of_stack(view, name, &stack.revisions).await);
+    found.extend(problems::of_ended_recoveries(&view.recoveries().await, Some(name), &[]));
     stack.follower.iter().for_each(|follower| problems::add_follower(&mut found, follower));
     let followed = match &stack.follower {
         Some(follower) => branch(view, stack, follower).await,

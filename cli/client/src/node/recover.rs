@@ -1,4 +1,5 @@
-//! `skep node recover`: brings back the services whose data is on a lost node.
+//! `skep node recover`: brings back the services whose data is on a lost node. An activation of that node can
+//! do the same, so it asks first too.
 
 use std::io::{self, IsTerminal};
 
@@ -6,7 +7,9 @@ use anyhow::{anyhow, ensure};
 use clap::Args;
 use skep_common::terminal::escape_line;
 use skep_proto::pb;
+use tonic::Code;
 
+use super::inspect::get;
 use crate::connect::Daemon;
 use crate::error::all;
 use crate::output::{print, print_to_stderr};
@@ -20,7 +23,7 @@ pub(crate) struct RecoverFlags {
     /// Do not prompt for confirmation
     #[arg(short, long)]
     force: bool,
-    /// Show the snapshots that would return, and change nothing
+    /// Show the standbys and snapshots that would return, and change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -34,7 +37,7 @@ pub(crate) struct RecoverFlags {
 /// # Errors
 /// If a service keeps waiting for its data, or does not start.
 pub(super) async fn run(daemon: &Daemon, flags: &RecoverFlags) -> anyhow::Result<()> {
-    let asks = !flags.force && io::stdin().is_terminal() && io::stderr().is_terminal();
+    let asks = !flags.force && has_terminal();
     let mut plan = call(daemon, flags, flags.dry_run || asks).await?;
     let name = escape_line(&plan.node_name).to_string();
     let has_work = !plan.jobs.is_empty() || !plan.services.is_empty();
@@ -61,6 +64,47 @@ pub(super) async fn run(daemon: &Daemon, flags: &RecoverFlags) -> anyhow::Result
     all(errors)
 }
 
+/// Warns if the activation of a node starts a recovery, and asks on a terminal unless `is_forced`.
+///
+/// # Errors
+/// If the user does not agree, or if the managers do not answer.
+pub(super) async fn confirm_activation(daemon: &Daemon, word: &str, is_forced: bool) -> anyhow::Result<()> {
+    let node = get(daemon, word).await?.node.unwrap_or_default();
+    if node.status.unwrap_or_default().state() != pb::NodeState::Down {
+        return Ok(());
+    }
+    let mut client = daemon.backups().max_decoding_message_size(usize::MAX);
+    let notes = match client.list_volume_backups(pb::ListVolumeBackupsRequest {}).await {
+        // The API socket of a task does not offer the call.
+        Err(status) if status.code() == Code::PermissionDenied => Vec::new(),
+        reply => reply?.into_inner().recoveries,
+    };
+    let name = node.description.unwrap_or_default().hostname;
+    let warnings = activation_warnings(&name, &notes);
+    warnings.iter().try_for_each(|warning| print_to_stderr(warning))?;
+    if !warnings.is_empty() && !is_forced && has_terminal() {
+        let name = escape_line(&name);
+        ensure!(agrees(&format!("Activate node {name}? [y/N] ")).await?, "activate node {name}: nothing was changed");
+    }
+    Ok(())
+}
+
+/// Returns a line for each recovery that only the pause of a node holds back.
+fn activation_warnings(node: &str, notes: &[pb::RecoveryNote]) -> Vec<String> {
+    let warning = |note: &pb::RecoveryNote| {
+        let subject = if note.stack.is_empty() { note.services.join(", ") } else { note.stack.clone() };
+        let loss = &note.loss;
+        escape_line(&format!(
+            "WARNING: node {node} is still down, so this starts the recovery of {subject}, which loses {loss}"
+        ))
+    };
+    notes.iter().filter(|it| it.is_paused && it.node_name == node).map(warning).collect()
+}
+
+fn has_terminal() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
 async fn call(daemon: &Daemon, flags: &RecoverFlags, dry_run: bool) -> anyhow::Result<pb::NodeRecovery> {
     let request = pb::RecoverNodeRequest { node: flags.node.clone(), dry_run };
     Ok(daemon.backups().recover_node(request).await?.into_inner())
@@ -70,7 +114,7 @@ async fn call(daemon: &Daemon, flags: &RecoverFlags, dry_run: bool) -> anyhow::R
 fn describe(plan: &pb::NodeRecovery) -> String {
     let mut lines = Vec::new();
     if !plan.jobs.is_empty() {
-        lines.push("These volumes return to their last snapshots, without the writes since then:".to_owned());
+        lines.push(format!("These volumes return to their {}, without the writes since then:", copies_word(plan)));
     }
     for job in &plan.jobs {
         let users = if job.services.is_empty() { String::new() } else { format!(", for {}", job.services.join(", ")) };
@@ -79,4 +123,45 @@ fn describe(plan: &pb::NodeRecovery) -> String {
     }
     lines.extend(plan.notices.iter().map(|notice| format!("NOTICE: {notice}")));
     lines.iter().map(|line| format!("{}\n", escape_line(line))).collect()
+}
+
+/// Names the kinds of copies that a plan takes.
+fn copies_word(plan: &pb::NodeRecovery) -> &'static str {
+    let volumes = || plan.jobs.iter().flat_map(|job| &job.volumes);
+    match (volumes().any(|it| !it.standby.is_empty()), volumes().any(|it| it.standby.is_empty())) {
+        (false, _) => "last snapshots",
+        (true, false) => "standbys",
+        (true, true) => "standbys and last snapshots",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plan_names_the_copies_that_it_takes() {
+        let job = |standby: &&str| pb::BackupJob {
+            volumes: vec![pb::BackupJobVolume { standby: (*standby).into(), ..Default::default() }],
+            ..Default::default()
+        };
+        for (standbys, copies) in
+            [(&[""][..], "last snapshots"), (&["a"], "standbys"), (&["a", ""], "standbys and last snapshots")]
+        {
+            let text = describe(&pb::NodeRecovery { jobs: standbys.iter().map(job).collect(), ..Default::default() });
+            assert!(text.starts_with(&format!("These volumes return to their {copies}, without")), "{text}");
+        }
+    }
+
+    #[test]
+    fn activation_warns_only_if_it_starts_a_recovery() {
+        let start = "WARNING: node n2 is still down, so this starts the recovery of shop, which loses the writes to db";
+        for (node, is_paused, count) in [("n2", true, 1), ("n2", false, 0), ("n3", true, 0)] {
+            let (stack, node_name, loss) = ("shop".into(), "n2".into(), "the writes to db\x1b[2J".into());
+            let note = pb::RecoveryNote { stack, node_name, is_paused, loss, ..Default::default() };
+            let warnings = activation_warnings(node, &[note]);
+            assert_eq!(warnings.len(), count);
+            assert!(warnings.iter().all(|it| it.starts_with(start) && !it.contains('\x1b')), "{warnings:?}");
+        }
+    }
 }

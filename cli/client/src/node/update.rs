@@ -12,6 +12,7 @@ use tonic::Code;
 use super::AvailabilityArg;
 use super::inspect::get;
 use super::moving::{MoveDetail, TaskMoves};
+use super::recover::confirm_activation;
 use super::role::{wait_for_role, warn_about_two_managers};
 use crate::connect::{Daemon, TRIES_MAX};
 use crate::error::{timed_out, usage};
@@ -33,6 +34,9 @@ pub(crate) struct NodeUpdateFlags {
     /// Availability of the node
     #[arg(long, value_enum)]
     availability: Option<AvailabilityArg>,
+    /// Do not prompt for confirmation if the activation starts a recovery
+    #[arg(short, long)]
+    force: bool,
     /// Add or update a node label
     #[arg(long, value_name = "KEY=VALUE")]
     label_add: Vec<String>,
@@ -74,6 +78,10 @@ impl RoleArg {
 /// # Errors
 /// If the change is rejected, or if the node has not reached its new state in time.
 pub(super) async fn run(daemon: &Daemon, flags: &NodeUpdateFlags) -> anyhow::Result<Exit> {
+    let is_activation = flags.availability.map(AvailabilityArg::to_proto) == Some(pb::Availability::Active);
+    if is_activation && !flags.move_volumes {
+        confirm_activation(daemon, &flags.node, flags.force).await?;
+    }
     let deadline = flags.wait.deadline();
     if flags.move_volumes {
         if flags.availability.map(AvailabilityArg::to_proto) != Some(pb::Availability::Drain) {

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use serde_json::json;
+use skep_proto::model::Moment;
 use skep_proto::model::data::is_path;
-use skep_proto::pb;
+use skep_proto::pb::{self, StandbyState};
 use tonic::Code;
 
 use super::VolumeRemoveFlags;
@@ -14,15 +15,15 @@ use crate::connect::{Daemon, resolve_self};
 use crate::error::all;
 use crate::format::table::{Column, Listing};
 use crate::format::template::Row;
-use crate::format::units::decimal_size;
+use crate::format::units::{decimal_size, human_duration};
 use crate::json::id_text;
 use crate::list::ListFlags;
-use crate::output::print;
+use crate::output::{now, print};
 
 const PATH_STATE: &str = "path";
 
-/// The last two columns are shown only in a swarm with backups.
-static COLUMNS: [Column; 7] = [
+/// The last three columns are shown only in a swarm with backups, and the last one only if a volume has a standby.
+static COLUMNS: [Column; 8] = [
     Column { header: "VOLUME NAME", field: "Name" },
     Column { header: "NODE", field: "Node" },
     Column { header: "STATE", field: "State" },
@@ -30,6 +31,7 @@ static COLUMNS: [Column; 7] = [
     Column { header: "USERS", field: "Users" },
     Column { header: "LAST SNAPSHOT", field: "LastSnapshot" },
     Column { header: "PACE", field: "Pace" },
+    Column { header: "STANDBY", field: "Standby" },
 ];
 
 /// Returns whether the daemon is a manager that knows volumes on other nodes. It waits only briefly for a leader.
@@ -68,12 +70,21 @@ pub(super) async fn list(daemon: &Daemon, flags: &ListFlags) -> anyhow::Result<(
             && (filters.is_exact("node", &volume.node_name) || filters.is_exact("node", &id_text(&volume.node)))
     });
     let is_present = |it: &pb::VolumeBackup| !it.is_replaced || it.lost_copy.is_some();
-    let mut backups: Vec<_> = backups.iter().filter(|it| !it.repositories.is_empty() && is_present(it)).collect();
+    let has_copies = |it: &pb::VolumeBackup| !it.repositories.is_empty() || it.standby.is_some();
+    let mut backups: Vec<_> = backups.iter().filter(|it| has_copies(it) && is_present(it)).collect();
     backups.sort_by_key(|it| (it.is_protected(), it.saved_at()));
     let backups: BTreeMap<_, _> = backups.into_iter().map(|it| ((&it.volume, &it.node), it)).collect();
-    let columns = if backups.is_empty() { &COLUMNS[..5] } else { &COLUMNS };
+    let columns = columns(&Vec::from_iter(backups.values().copied()));
     let rows = wanted.map(|it| row(it, backups.get(&(&it.name, &it.node)).copied())).collect();
     flags.show(&Listing { columns, rows, id_field: "Name" })
+}
+
+fn columns(backups: &[&pb::VolumeBackup]) -> &'static [Column] {
+    match backups {
+        [] => &COLUMNS[..5],
+        _ if backups.iter().all(|it| it.standby.is_none()) => &COLUMNS[..7],
+        _ => &COLUMNS,
+    }
 }
 
 /// Removes volumes on a node, and prints their names.
@@ -132,8 +143,22 @@ fn last_snapshot(backup: &pb::VolumeBackup) -> String {
     age(backup.saved_at().unwrap_or(0)) + remark
 }
 
+/// Returns the node and the age of a standby.
+fn standby_text(standby: &pb::Standby, now: Moment) -> String {
+    let (node, age) = (&standby.node_name, human_duration(now.since(Moment(standby.saved_at))).to_lowercase());
+    match standby.state() {
+        StandbyState::Missing => "missing".to_owned(),
+        StandbyState::Filling => format!("{node}, filling ({})", decimal_size(standby.size_bytes)),
+        _ if standby.saved_at == 0 => format!("{node}, no whole copy"),
+        StandbyState::Current => format!("{node}, {age} old"),
+        StandbyState::Behind => format!("{node}, {age} behind"),
+        StandbyState::Waiting => format!("{node}, {age} old, ready for a recovery"),
+    }
+}
+
 fn row(volume: &pb::ClusterVolume, backup: Option<&pb::VolumeBackup>) -> Row {
     let text = |text: &str| text.replace(char::is_control, " ");
+    let standby = backup.and_then(|it| it.standby.as_ref());
     Row::new(json!({
         "Name": text(&volume.name),
         "Node": text(&volume.node_name),
@@ -142,6 +167,40 @@ fn row(volume: &pb::ClusterVolume, backup: Option<&pb::VolumeBackup>) -> Row {
         "Size": volume.size_bytes.map_or_else(|| "N/A".to_owned(), decimal_size),
         "LastSnapshot": backup.map_or_else(|| "none".to_owned(), last_snapshot),
         "Pace": backup.and_then(|it| it.pace.as_ref()).map_or_else(String::new, |pace| text(&pace.to_string())),
+        "Standby": standby.map_or_else(|| "none".to_owned(), |it| text(&standby_text(it, now()))),
+        "StandbyNode": standby.map_or_else(String::new, |it| text(&it.node_name)),
+        "StandbyState": standby.map_or_else(String::new, |it| format!("{:?}", it.state()).to_lowercase()),
         "Users": text(&volume.users.join(",")),
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn standby_shows_its_node_and_its_age() {
+        for (state, saved_at, expected) in [
+            (StandbyState::Current, 196_000, "n3, 4 seconds old"),
+            (StandbyState::Current, 205_000, "n3, less than a second old"),
+            (StandbyState::Filling, 0, "n3, filling (1.2GB)"),
+            (StandbyState::Behind, 1_000, "n3, 3 minutes behind"),
+            (StandbyState::Behind, 0, "n3, no whole copy"),
+            (StandbyState::Waiting, 1_000, "n3, 3 minutes old, ready for a recovery"),
+            (StandbyState::Missing, 0, "missing"),
+        ] {
+            let (node_name, state) = ("n3".into(), state.into());
+            let standby = pb::Standby { node_name, state, saved_at, size_bytes: 1_200_000_000, ..Default::default() };
+            assert_eq!(standby_text(&standby, Moment(200_000)), expected);
+        }
+    }
+
+    #[test]
+    fn column_of_standbys_needs_a_standby() {
+        let plain = pb::VolumeBackup::default();
+        let with_standby = pb::VolumeBackup { standby: Some(pb::Standby::default()), ..Default::default() };
+        for (backups, last) in [(&[][..], "USERS"), (&[&plain], "PACE"), (&[&plain, &with_standby], "STANDBY")] {
+            assert_eq!(columns(backups).last().unwrap().header, last);
+        }
+    }
 }

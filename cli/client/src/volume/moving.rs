@@ -181,7 +181,8 @@ fn lines(entry: &pb::VolumeMoveEntry) -> Vec<String> {
     let mut lines = vec![format!("{}: {step}", subject(entry)).replace(char::is_control, " ")];
     if state.phase() == Phase::Copying {
         let done = if done <= total { done } else { total.min(done - total) };
-        lines.push(format!("{:>9} {}", decimal_size(done), bar(done, total)));
+        let percent = done.saturating_mul(100) / total.max(1);
+        lines.push(format!("{percent:>3}% {:>9} {}", decimal_size(done), bar(done, total)));
     }
     lines
 }
@@ -206,7 +207,7 @@ mod tests {
         let shown = |output, done| Screen::new(output).draw(&lines(&entry(done)));
         assert_eq!(shown(ProgressOutput::Plain, 500), "volume data: copying 1kB from a to b\n");
         assert_eq!(shown(ProgressOutput::Plain, 1200), "volume data: verifying the copy on b\n");
-        assert!(shown(ProgressOutput::Terminal(80), 500).contains(&format!("500B [{}> ", "=".repeat(25))));
-        assert!(shown(ProgressOutput::Terminal(80), 1200).contains(&format!("200B [{}> ", "=".repeat(10))));
+        assert!(shown(ProgressOutput::Terminal(80), 500).contains(&format!("50%      500B [{}> ", "=".repeat(25))));
+        assert!(shown(ProgressOutput::Terminal(80), 1200).contains(&format!("20%      200B [{}> ", "=".repeat(10))));
     }
 }

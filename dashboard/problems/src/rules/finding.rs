@@ -15,7 +15,7 @@ pub enum Offer {
         /// The page of the task.
         url: String,
     },
-    /// Start the services of the node with this id elsewhere, on their last snapshots.
+    /// Start the services of the node with this id elsewhere, on their standbys or last snapshots.
     Recover(String),
     /// Start the service with this name on a copy of its data.
     UseCopy(String),

@@ -21,6 +21,7 @@ mod nodes;
 mod pace;
 mod routes;
 mod services;
+mod standbys;
 mod tracking;
 
 use futures_util::future::{BoxFuture, join_all};
@@ -35,7 +36,7 @@ use crate::words::{Tone, now_ms};
 pub use backups::is_overdue;
 pub use finding::{Finding, Offer, SHOWN_MAX};
 pub use follow::add_follower;
-pub use lost_data::of_recovery;
+pub use lost_data::{of_ended_recoveries, of_recovery};
 pub use nodes::of_node;
 pub use routes::{failing_tone, of_routes};
 pub use services::{of_services, of_stack};
@@ -142,14 +143,15 @@ async fn settled_routes(view: &ClusterView<'_>, services: &[ServiceSummary]) -> 
     Ok(list)
 }
 
-/// Returns the problems of backup targets and of the snapshots of volumes.
+/// Returns the problems of backup targets and of the snapshots and standbys of volumes.
 pub fn of_backups(targets: &[pb::BackupTarget], volumes: &[pb::VolumeBackup]) -> Vec<Finding> {
     let now = now_ms();
     let in_targets = targets.iter().filter_map(|target| backups::of_target(target, now));
     let in_volumes = volumes.iter().flat_map(|volume| backups::of_volume(volume, targets, now));
     let keys = targets.iter().filter_map(|target| backups::of_key(target, volumes));
     let returned = volumes.iter().filter_map(lost_data::of_returned_copy);
-    in_targets.chain(keys).chain(in_volumes).chain(pace::of_recoveries(volumes)).chain(returned).collect()
+    let for_recoveries = pace::of_recoveries(volumes).into_iter().chain(standbys::of_volumes(volumes, now));
+    in_targets.chain(keys).chain(in_volumes).chain(for_recoveries).chain(returned).collect()
 }
 
 fn of_webhook(status: &pb::NotifyStatus) -> Option<Finding> {

@@ -4,6 +4,7 @@ use skep_proto::pb;
 
 use super::Finding;
 use super::backups::long_pause_ms;
+use super::standbys::has_state;
 use super::tracking::lack_of_tracking;
 use crate::words::Tone;
 
@@ -30,10 +31,10 @@ impl SlowVolumes<'_> {
     }
 }
 
-/// Returns the slow volumes that no problem about their pause names.
+/// Returns the slow volumes that no problem about their pause or their standby names.
 fn slow_volumes(volumes: &[pb::VolumeBackup]) -> Vec<SlowVolumes<'_>> {
     let mut all = Vec::<SlowVolumes<'_>>::new();
-    for volume in volumes.iter().filter(|it| long_pause_ms(it).is_none()) {
+    for volume in volumes.iter().filter(|it| long_pause_ms(it).is_none() && !has_state(it, pb::StandbyState::Missing)) {
         let Some(pace) = slow_pace(volume) else { continue };
         match all.iter_mut().find(|it| it.first.node == volume.node && it.pace == pace) {
             Some(known) => known.names.push(&volume.volume),
