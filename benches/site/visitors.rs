@@ -74,7 +74,7 @@ pub(crate) enum Store {
 pub(crate) struct Receipt {
     id: u64,
     store: Store,
-    begun: Instant,
+    pub(crate) begun: Instant,
     pub(crate) ended: Instant,
 }
 

@@ -12,6 +12,7 @@ mod reboot;
 mod recovery;
 mod releases;
 mod snapshots;
+mod standby;
 mod verdict;
 mod writes;
 
@@ -24,7 +25,7 @@ use crate::site::Site;
 use crate::{Result, join, lock, say};
 
 /// The rows in the order of the table. Those of one [`Timing`] also run in this order.
-pub(crate) const ALL: [&Row; 11] = [
+pub(crate) const ALL: [&Row; 12] = [
     &verdict::ROW,
     &rabbitmq::ROW,
     &snapshots::ROW,
@@ -33,6 +34,7 @@ pub(crate) const ALL: [&Row; 11] = [
     &releases::ROLLBACK,
     &releases::MACHINE_OFF,
     &reboot::ROW,
+    &standby::ROW,
     &recovery::AFTER_30S,
     &recovery::AFTER_2M,
     &writes::ROW,

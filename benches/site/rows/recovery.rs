@@ -1,13 +1,15 @@
 //! The death of the machine of PostgreSQL, with `recover_after`.
 
 use std::fs;
+use std::ops::Range;
+use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime};
 
-use super::{Finding, Line, Row, Timing, time_text};
+use super::{Finding, Line, Row, Timing, standby, time_text};
 use crate::census::RunningContainer;
 use crate::data::patient_session;
-use crate::machine::hostname;
+use crate::machine::{hostname, output};
 use crate::site::Site;
 use crate::visitors::Store;
 use crate::volume::Volume;
@@ -38,6 +40,9 @@ const LOSS_MAX: Duration = Duration::from_secs(15);
 /// The machine dies when its newest snapshot has this age, so that no lucky moment hides a loss.
 const UNKIND_AGE: Duration = Duration::from_secs(50);
 
+/// It also dies just before the next batch reaches the standby.
+const UNKIND_REST: Range<Duration> = Duration::from_millis(9_300)..Duration::from_millis(9_800);
+
 /// It dies after this time anyway, if the snapshots are more frequent.
 const UNKIND_WAIT_MAX: Duration = Duration::from_secs(120);
 
@@ -49,8 +54,8 @@ fn measure(site: &Site, set_time: Duration, outage_max: Duration) -> Result<Vec<
     site.shop.prepare()?;
     let node = postgres(site)?.node;
     let app_node = site.cluster.ask("service ps --filter desired-state=running --format {{.Node}} shop_app")?;
-    wait_for_unkind_moment(site, node)?;
     site.visitors.wait_for_write(Store::Postgres)?;
+    wait_for_unkind_moment(site, node)?;
     let death = Instant::now();
     site.cluster.cut_power(node)?;
     let dead = Instant::now();
@@ -74,6 +79,7 @@ fn measure(site: &Site, set_time: Duration, outage_max: Duration) -> Result<Vec<
     if app_node.trim() == hostname(node) {
         site.visitors.take_lost(site, Store::Uploads)?;
     }
+    check_database(site)?;
     let outage = format!("{}, of {} in all", time_text(beyond), time_text(outage));
     Ok(vec![
         Finding { measured: format!("{}, {} transactions", time_text(loss), lost.len()), holds: loss <= LOSS_MAX },
@@ -85,7 +91,18 @@ fn postgres(site: &Site) -> Result<RunningContainer> {
     wait_for("PostgreSQL", || Ok(site.cluster.containers("postgres").pop().ok_or("it does not run")?))
 }
 
+/// Fails if a table or an index is damaged, or if a second PostgreSQL runs.
+fn check_database(site: &Site) -> Result<()> {
+    let [server] = &site.cluster.containers("postgres")[..] else { return Err("PostgreSQL does not run once".into()) };
+    let script = "PGPASSWORD=$(cat /run/secrets/password) /usr/lib/postgresql/*/bin/pg_amcheck -h /tmp -U postgres \
+                  --install-missing --heapallindexed";
+    let mut command = Command::new("nsenter");
+    command.args(["--mount", "--root", "--target", &server.pid.to_string(), "/bin/sh", "-c", script]);
+    output(&mut command).map(|_| say("pg_amcheck has found no damage."))
+}
+
 fn wait_for_unkind_moment(site: &Site, node: usize) -> Result<()> {
+    standby::wait_until_current(site);
     let age = || Ok(Volume::Postgres.newest_snapshot(site.cluster, node)?.age());
     // The line is new, or the volume was just restored. So the schedule may not have caught up. If the
     // snapshot fails, the row shows what that costs.
@@ -95,6 +112,10 @@ fn wait_for_unkind_moment(site: &Site, node: usize) -> Result<()> {
     let begun = Instant::now();
     while wait_for("the list of snapshots", age)? < UNKIND_AGE && begun.elapsed() < UNKIND_WAIT_MAX {
         sleep(Duration::from_secs(2));
+    }
+    let (begun, is_early) = (Instant::now(), |rest: Duration| !UNKIND_REST.contains(&rest));
+    while standby::rest_time(site).is_some_and(is_early) && begun.elapsed() < UNKIND_WAIT_MAX {
+        sleep(Duration::from_millis(50));
     }
     Ok(())
 }
