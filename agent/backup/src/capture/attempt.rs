@@ -32,7 +32,7 @@ pub(super) struct PausedFolder<'a> {
 
 impl PausedFolder<'_> {
     fn needs_tracker(&self) -> bool {
-        self.lease.as_ref().is_some_and(|lease| lease.should_start(&self.root, self.work))
+        self.lease.as_ref().is_some_and(|lease| lease.should_start(&self.root, self.work, TrackerUse::Snapshots))
     }
 
     fn is_tracked(&self) -> bool {

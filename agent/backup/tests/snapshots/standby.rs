@@ -143,6 +143,19 @@ async fn changed_pages_cost_their_size_and_an_idle_volume_freezes_nobody() {
 }
 
 #[tokio::test]
+async fn large_volume_is_read_once_and_a_growing_one_gets_its_tracker_within_the_round() {
+    const LARGE: &str = "head -c 1M /dev/urandom >part; for i in $(seq 140); do cat part; done >table";
+    for (is_grown, reads_max) in [(false, 1), (true, 2)] {
+        let Some(mut pair) = Pair::new(Some(Trackers::new)).await else { return };
+        if is_grown {
+            pair.after("touch small").await;
+        }
+        assert!(pair.after(LARGE).await.read <= reads_max * (142 << 20));
+        assert!(pair.after("echo more >>table").await.read < 1 << 20);
+    }
+}
+
+#[tokio::test]
 async fn new_session_adopts_only_what_the_volume_still_has() {
     for mut pair in Pair::both().await {
         pair.after(&format!("{EVERYTHING}; head -c 99999 /dev/urandom >full")).await;

@@ -28,6 +28,9 @@ use crate::standby::wire::TOP;
 /// would have fitted twice. The last ones serve a slow disk.
 const LIMITS_MS: [u64; 8] = [100, 100, 100, 100, 200, 200, 500, 1_000];
 
+/// A comparison that takes longer than this, and does not get much quicker, fits into no pause.
+const HOPELESS_TIME: Duration = Duration::from_secs(2);
+
 /// Rounds without a moment add the same blocks to their batch again and again. The session ends when the batch is larger
 /// than this, and than twice the volumes.
 const BATCH_BYTES_MAX: u64 = 256 << 20;
@@ -148,7 +151,9 @@ impl FeedState {
         let mirror = Mirror::load(&self.works[0], outbox)?;
         leases.iter_mut().flatten().for_each(TrackerLease::discard);
         let mut all = leases.iter().zip(roots).zip(&self.works);
-        if all.any(|((lease, root), work)| lease.as_ref().is_some_and(|it| it.should_start(root, work))) {
+        if all.any(|((lease, root), work)| {
+            lease.as_ref().is_some_and(|it| it.should_start(root, work, TrackerUse::Standby))
+        }) {
             self.start_trackers(roots, leases)?;
         }
         let is_tracked = leases.iter().map(|it| it.as_ref().is_some_and(TrackerLease::is_tracked)).collect();
@@ -183,19 +188,17 @@ struct Round<'a> {
     leases: Vec<Option<TrackerLease>>,
 }
 
+/// Returns the lease of a volume, if it has a tracker.
+fn tracking(lease: &mut Option<TrackerLease>) -> Option<&mut TrackerLease> {
+    lease.as_mut().filter(|it| it.is_tracked())
+}
+
 impl Round<'_> {
     fn run(mut self, pauser: &mut Pauser<'_>) -> Result<(), Setback> {
-        if self.session.has_outgrown_comparison {
-            self.feed.start_trackers(&self.input.roots, &mut self.leases)?;
-        }
-        let is_tracked = self.leases.iter().map(|it| it.as_ref().is_some_and(TrackerLease::is_tracked));
-        if !is_tracked.eq(self.session.is_tracked.iter().copied()) {
-            return Err(Setback::Replan);
-        }
-        self.leases.iter_mut().for_each(|lease| drop(lease.take_if(|it| !it.is_tracked())));
+        self.check_trackers()?;
         self.audit()?;
         let time = self.fix_moment(pauser)?;
-        self.leases.iter_mut().flatten().try_for_each(|lease| lease.step(|tracker| tracker.end_batch()))?;
+        self.leases.iter_mut().filter_map(tracking).try_for_each(|lease| lease.step(|tracker| tracker.end_batch()))?;
         (self.input.confirm)()?;
         let data_ids = BTreeMap::from_iter(self.feed.volumes.iter().map(|it| (it.name.clone(), it.data_id)));
         self.session.mirror.commit(|bytes| StandbyMoment { time, counter: self.input.counter, data_ids, bytes })?;
@@ -204,9 +207,18 @@ impl Round<'_> {
         let path =
             self.input.roots[volume].path.join(String::from_utf8_lossy(&path).split_once('/').unwrap_or_default().1);
         tracing::error!(?path, "a standby lacks a write, so all its files are compared");
-        self.leases[volume].iter().for_each(|lease| lease.note_mismatch(path.clone()));
+        tracking(&mut self.leases[volume]).into_iter().for_each(|lease| lease.note_mismatch(path.clone()));
         self.feed.is_doubtful = true;
         Err(Setback::Replan)
+    }
+
+    /// Starts the trackers that the volumes have come to need. A session ends with the start or the end of a tracker.
+    fn check_trackers(&mut self) -> Result<(), Setback> {
+        if self.session.has_outgrown_comparison {
+            self.feed.start_trackers(&self.input.roots, &mut self.leases)?;
+        }
+        let is_tracked = self.leases.iter().map(|it| it.as_ref().is_some_and(TrackerLease::is_tracked));
+        if is_tracked.eq(self.session.is_tracked.iter().copied()) { Ok(()) } else { Err(Setback::Replan) }
     }
 
     fn audit(&mut self) -> Result<(), Setback> {
@@ -216,7 +228,9 @@ impl Round<'_> {
         }
         let is_whole = self.feed.trackers.as_ref().is_some_and(Trackers::is_eager);
         for key in audit.run(mirror, &self.input.roots, is_whole)? {
-            self.leases[key.volume].iter_mut().try_for_each(|it| it.step(|tracker| tracker.list_again(key.inode)))?;
+            tracking(&mut self.leases[key.volume])
+                .into_iter()
+                .try_for_each(|it| it.step(|tracker| tracker.list_again(key.inode)))?;
         }
         Ok(())
     }
@@ -224,12 +238,21 @@ impl Round<'_> {
     /// Repeats the passes until one of them fits into a pause, or finds no change. Returns the time of the moment.
     fn fix_moment(&mut self, pauser: &mut Pauser<'_>) -> Result<SystemTime, Setback> {
         let mut needed = Duration::ZERO;
+        let mut earlier = Duration::MAX;
         for limit in LIMITS_MS.map(|ms| self.input.pause.limit().min(Duration::from_millis(ms))) {
             let start = SystemTime::now();
             let is_settled;
             (needed, is_settled) = self.catch_up(pauser.job)?;
             if is_settled && !self.session.mirror.has_changes()? {
                 return Ok(start);
+            }
+            self.check_trackers()?;
+            // Further passes would only read the same files again.
+            if needed > HOPELESS_TIME
+                && needed > std::mem::replace(&mut earlier, needed) / 2
+                && self.session.has_outgrown_comparison
+            {
+                break;
             }
             if needed > limit / 2 {
                 continue;
@@ -272,7 +295,7 @@ impl Round<'_> {
         let (waited, check) = (self.session.mirror.outbox.waited, || job.check());
         for position in 0..self.leases.len() {
             let (mirror, name) = (&mut self.session.mirror, self.feed.volumes[position].name.as_bytes());
-            if let Some(lease) = &mut self.leases[position] {
+            if let Some(lease) = tracking(&mut self.leases[position]) {
                 needed += lease.step(|tracker| tracker.feed(mirror, (position, (TOP, name)), &check))?;
                 is_settled &= lease.step(|tracker| Ok(tracker.is_settled()))?;
             } else {
@@ -285,7 +308,7 @@ impl Round<'_> {
     }
 
     fn record(&mut self, limit: &PauseLimit<'_>) -> Result<(), Setback> {
-        (0..self.leases.len()).try_for_each(|position| match &mut self.leases[position] {
+        (0..self.leases.len()).try_for_each(|position| match tracking(&mut self.leases[position]) {
             Some(lease) => lease.step(|tracker| tracker.feed_moment(&mut self.session.mirror, position, limit)),
             None => self.compare(position, &|| limit.check()),
         })

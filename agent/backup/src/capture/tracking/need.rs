@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 
 use super::held::held_inodes;
+use super::index::TrackerUse;
 use crate::capture::CapturedFolder;
 use crate::capture::catalog::{Catalog, FileVersion};
 use crate::capture::scratch::WorkFolder;
@@ -30,8 +31,9 @@ impl ComparisonCost {
 }
 
 /// Returns whether a directory has too many entries, or too many bytes in busy files. A file is busy if a program
-/// has it open for writing, or has changed it since it was last read.
-pub(super) fn has_outgrown_comparison(root: &CapturedFolder, work: &WorkFolder) -> bool {
+/// has it open for writing, or has changed it since it was last read. For a standby, every file counts, because it
+/// begins just when a recovered program has not opened its files yet.
+pub(super) fn has_outgrown_comparison(root: &CapturedFolder, work: &WorkFolder, consumer: TrackerUse) -> bool {
     let mut entries = Vec::new();
     let _ = walk(root, &mut |step| {
         if let WalkStep::Entry(entry) = step {
@@ -45,6 +47,9 @@ pub(super) fn has_outgrown_comparison(root: &CapturedFolder, work: &WorkFolder) 
     }
     if entries.iter().map(|(.., bytes)| bytes).sum::<u64>() <= BUSY_BYTES_MAX {
         return false;
+    }
+    if consumer == TrackerUse::Standby {
+        return true;
     }
     let held = held_inodes(entries[0].1).unwrap_or_default();
     let catalog = Catalog::load(work).ok();

@@ -271,9 +271,14 @@ impl TrackerLease {
     }
 
     /// Returns whether the directory needs a tracker that it lacks, and may try to start one.
-    pub(in crate::capture) fn should_start(&self, root: &CapturedFolder, work: &WorkFolder) -> bool {
+    pub(in crate::capture) fn should_start(
+        &self,
+        root: &CapturedFolder,
+        work: &WorkFolder,
+        consumer: TrackerUse,
+    ) -> bool {
         let had_one = self.slot.history.lock().clean_until.is_some();
-        self.may_start() && (had_one || self.trackers.0.is_eager || has_outgrown_comparison(root, work))
+        self.may_start() && (had_one || self.trackers.0.is_eager || has_outgrown_comparison(root, work, consumer))
     }
 
     /// Starts a tracker, unless there is one or an obstacle.
