@@ -57,6 +57,8 @@ pub(super) fn of_recoveries(volumes: &[pb::VolumeBackup]) -> Vec<Finding> {
             slow.advice(),
             pace.period().as_secs() / 60
         );
+        let filling = slow.first.standby.as_ref().filter(|it| it.state() == pb::StandbyState::Filling);
+        let advice = filling.map_or(advice, |it| format!("wait until the standby on node {} has filled", it.node_name));
         Finding::new(format!("pace/{}", slow.first.name), Tone::Warning, title, "/ui/backups").because(&reason, &advice)
     };
     slow_volumes(volumes).into_iter().filter(|it| it.pace.is_for_recovery).map(finding).collect()

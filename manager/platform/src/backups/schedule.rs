@@ -210,7 +210,8 @@ fn lacks_room(status: &pb::RepositoryStatus, now: Moment) -> bool {
 
 /// Returns the time at which a repository has missed two runs.
 pub(super) fn overdue_at(record: &pb::VolumeBackup, status: &pb::RepositoryStatus, policy: &BackupPolicy) -> Moment {
-    let is_paced = pace::of(record, policy).is_for_recovery;
+    // The minute begins anew with each standby that fills, when the last snapshot may be some minutes old.
+    let is_paced = pace::of(record, policy).is_for_recovery && record.current_standby().is_none();
     two_runs_after(Moment(status.saved_at.max(status.wanted_since)), record, policy, is_paced)
 }
 
