@@ -93,7 +93,6 @@ pub use service::link::BackupAccess;
 pub(crate) use service::link::BackupLink;
 pub use service::link::TargetAccess;
 pub use service::{BackupAgentService, BackupService, HolderService, snapshot_before_removal};
-pub(crate) use standbys::standby_services;
 pub use standbys::{StandbyFacts, StandbyReports, may_feed, plan_standbys, standby_orders};
 pub(crate) use step_data::SNAPSHOT_WAIT_MAX;
 pub(crate) use step_data::StepData;

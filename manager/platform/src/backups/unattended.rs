@@ -28,7 +28,6 @@ use super::{StandbyReports, pace};
 use skep_manager_state::feature;
 use skep_manager_state::store::{DataClaim, State};
 use skep_manager_swarm::data::DataView;
-use skep_manager_swarm::dispatcher::heartbeat::grace;
 use skep_proto::model::moment::millis;
 use skep_proto::model::reboot::RebootMark;
 
@@ -174,8 +173,8 @@ impl<'a> LostStack<'a> {
         if let Some(hold) = self.hold(state) {
             return Decision::Held(hold);
         }
-        // The node was silent before it counted as down.
-        let unnoticed = state.cluster().map_or(Duration::ZERO, |cluster| grace(cluster.spec.heartbeat));
+        // The node has missed at least two heartbeats before it counted as down.
+        let unnoticed = state.cluster().map_or(Duration::ZERO, |cluster| cluster.spec.heartbeat * 2);
         let silent_since = Moment(self.node.status.since.0.saturating_sub(millis(unnoticed))).max(leading_since);
         match longest_fence(state, self.writers(state).into_iter()) {
             Some(fence) => Decision::DueAt(silent_since + fence.max(self.after)),

@@ -22,7 +22,6 @@ mod reports;
 mod shown;
 
 pub use self::choice::{StandbyFacts, plan_standbys};
-pub(crate) use self::orders::standby_services;
 pub use self::orders::{may_feed, standby_orders};
 pub(super) use self::promotion::WholeStandby;
 pub(super) use self::reports::StandbyOffer;

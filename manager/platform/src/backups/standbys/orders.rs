@@ -1,12 +1,11 @@
 //! Tells the nodes about their standbys, and says which node may write to one.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use skep_manager_state::store::{DataClaim, State};
 use skep_manager_swarm::data::DataIdentities;
 use skep_proto::model::moment::millis;
-use skep_proto::model::{NodeId, Service, ServiceId};
+use skep_proto::model::{NodeId, Service};
 use skep_proto::pb;
 
 use crate::backups::coverage::{anonymous_labels, policy_at};
@@ -66,14 +65,4 @@ pub fn may_feed(state: &State, client: NodeId, holder: NodeId, id: &str) -> bool
         standby.id == id && record.node == client.to_bytes() && standby.node == holder.to_bytes()
     };
     state.standbys_of(client).any(is_meant) && !is_taken(state, id)
-}
-
-/// Returns the services that a recovery would start on the node of a standby, each with that node.
-pub(crate) fn standby_services(state: &State) -> BTreeMap<(ServiceId, NodeId), &Arc<Service>> {
-    let mut all = BTreeMap::new();
-    for record in state.volume_backups() {
-        let Some(node) = record.current_standby().and_then(|it| node_of(&it.node)) else { continue };
-        all.extend(writers(state, record).filter_map(|(_, it)| Some(((it.id, node), state.service(it.id)?))));
-    }
-    all
 }

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backups::standby_services;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -18,7 +17,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-use super::wants::ImageWants;
+use super::wants::{ImageWants, standby_services};
 use skep_manager_state::net::{NodeFailure, NodeLinks};
 use skep_manager_state::store::{Fetches, ImageSet, ImageSupply, OneOff, State, Store, Topics};
 use skep_manager_state::sys;

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_manager_swarm::data::DataIdentities;
 use skep_manager_swarm::requests::Handover;
 use skep_manager_swarm::successors::ImageNeeds;
 use skep_manager_swarm::updates::is_unfinished;
+use skep_proto::model::data_mark::DataId;
 use skep_proto::model::stack::{StackContent, recorded_specs};
 use skep_proto::model::{
-    Availability, FailureAction, Moment, ObjectKind, Revision, Service, ServiceId, ServiceSpec, TaskState,
+    Availability, FailureAction, Moment, NodeId, ObjectKind, Revision, Service, ServiceId, ServiceSpec, TaskState,
 };
 use skep_proto::pb::{BackupJobKind, StackState};
 
@@ -103,6 +105,18 @@ fn deferred_services(state: &State, stack: &StackContent) -> Vec<Arc<Service>> {
         Some(Arc::new(next))
     };
     newest.into_iter().flat_map(recorded_specs).filter_map(updated).collect()
+}
+
+/// Returns the services that a recovery would start on the node of a standby, each with that node.
+pub(super) fn standby_services(state: &State) -> BTreeMap<(ServiceId, NodeId), &Arc<Service>> {
+    let mut all = BTreeMap::new();
+    for record in state.volume_backups() {
+        let Some(node) = record.current_standby().and_then(|it| NodeId::from_bytes(&it.node).ok()) else { continue };
+        let claims = state.claims().on_source(&record.source).filter(|it| it.mark.id == DataId::new(record.data_id));
+        let services = claims.filter_map(|claim| state.service(state.claimant(claim)?.id));
+        all.extend(services.map(|service| ((service.id, node), service)));
+    }
+    all
 }
 
 /// Returns the services whose tasks follow the data of a move or a restore.
