@@ -24,7 +24,7 @@ const SERVER: &str = "postgres:17-alpine";
 
 /// Fails if a table or an index is damaged.
 const AMCHECK: &str = "PGPASSWORD=$(cat /run/secrets/db_password) $(find /usr/lib/postgresql -name pg_amcheck) \
-                       -U postgres --all --install-missing --heapallindexed --parent-check";
+                       -h /tmp -U postgres --all --install-missing --heapallindexed --parent-check";
 
 fn setting(name: &str, default: usize) -> usize {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
@@ -93,8 +93,9 @@ fn outage(site: &mut Site, round: usize) {
     let stored = numbers(&site.swarm.machines[index].skep(&["exec", &web, "python", "-c", PRINT_IDS]).ok());
     assert!(saved.is_subset(&stored) && all.is_subset(&notes_in_kept_copy(old)));
     assert_eq!(numbers(&in_database(&site.swarm, "ls /uploads")).len(), round + 1);
-    let timeline = skep(manager, "timeline notes").ok();
-    assert!(timeline.contains("with its standby") && !timeline.contains("with snapshot"), "{timeline}");
+    let notes =
+        wait_for("the note", SOON, || Some(skep(manager, "problems").out).filter(|it| it.contains("was recovered")));
+    assert!(notes.contains("with its standby") && !notes.contains("with snapshot"), "{notes}");
     in_database(&site.swarm, AMCHECK);
 }
 
