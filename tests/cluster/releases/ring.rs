@@ -89,8 +89,11 @@ fn outage(site: &mut Site, round: usize) {
     let (manager, old) = (&site.swarm.machines[other], &site.swarm.machines[lost]);
     wait_for("the copy", SOON * 3, || skep(manager, "problems").out.find(&format!("{} has returned", old.hostname)));
     assert!(!runs(old), "two writers");
-    let (index, web) = task_of(&site.swarm, "notes_web");
-    let stored = numbers(&site.swarm.machines[index].skep(&["exec", &web, "python", "-c", PRINT_IDS]).ok());
+    // The returned machine may just be stopping its old task.
+    let stored = numbers(&wait_for("a task of the web service", SOON, || {
+        let (index, web) = task_of(&site.swarm, "notes_web");
+        site.swarm.machines[index].skep(&["exec", &web, "python", "-c", PRINT_IDS]).ok_unless(&["is not running"])
+    }));
     assert!(saved.is_subset(&stored) && all.is_subset(&notes_in_kept_copy(old)));
     assert_eq!(numbers(&in_database(&site.swarm, "ls /uploads")).len(), round + 1);
     let notes =
